@@ -57,17 +57,6 @@ def diagnose(facts: Facts) -> tuple[MeshReport | None, list[Finding]]:
     return report, [*obstacles, *_about_plain_ports(facts, local), *_about_absent_callers(facts)]
 
 
-def verdict(facts: Facts, report: MeshReport, findings: list[Finding]) -> str:
-    """Say whether the caller may call the service. ``findings`` has the reason first."""
-    callee = facts.target.path if facts.target.service else facts.target.name
-    if report.may_call:
-        entry = mesh.admitting_entry(report.allow_from or (), facts.caller)
-        return f"{facts.caller} may call {callee}: allow_from has {entry}, and an instance with a mesh port is ready."
-    is_unknown = report.may_call is None
-    outcome = f"Cannot tell whether {facts.caller} may call" if is_unknown else f"{facts.caller} cannot call"
-    return " ".join([f"{outcome} {callee}.", *(finding.message for finding in findings[:1])])
-
-
 def mesh_ports(instance: Json) -> list[str]:
     """Return the names of the ports at which an instance has a sidecar."""
     return [port["name"] for port in instance["ports"] if (port["name"] or "").startswith(mesh.PORT_PREFIX)]

@@ -45,6 +45,7 @@ _IN_VERDICT: Final = (
     *(f"suspect_{mark}" for mark in suspects.REASONS),
 )
 _REGISTERING: Final = frozenset({"engine", "tracker", "registration", "container_labels", "service_files"})
+_LOG: Final = "journalctl -u 'discovery*'"  # the container process may have a unit of its own
 _CAUSES: Final = {
     "draining": ("draining", "Run: discovery undrain {instance}"),
     "maintenance": ("in maintenance", "Run: discovery maintenance off {instance}"),
@@ -68,8 +69,9 @@ _CAUSES: Final = {
     ),
     "not_ready": (
         "set to not_ready",
-        "On a container's host, docker inspect or podman inspect shows why its HEALTHCHECK fails, and the daemon's log "
-        "why a check label does. discovery run logs its own checks. For other clients, set the status to ready.",
+        "On a container's host, docker inspect or podman inspect shows why its HEALTHCHECK fails, and "
+        f"{_LOG} why a check label does. discovery run logs its own checks. "
+        "For other clients, set the status to ready.",
     ),
     "reported_error": ("reporting an error", "Fix the cause of that error. Its client then makes the instance ready."),
     "failing_but_ready": ("failing a check, but still ready", "Fix the service before min_healthy lets it go."),
@@ -150,12 +152,8 @@ def diagnose(facts: Facts) -> Explanation:
     findings = [*about_calls, *findings] if facts.caller else [*findings, *about_calls]
     findings.sort(key=lambda finding: _SEVERITIES.index(finding.severity))
 
-    if call_report:
-        verdict = projects.verdict(facts, call_report, findings)
-    elif mesh_report and facts.caller:
-        verdict = calls.verdict(facts, mesh_report, findings)
-    else:
-        verdict = _verdict(facts, resolves, findings)
+    report = call_report or mesh_report
+    verdict = _call_verdict(facts, report, findings) if report and facts.caller else _verdict(facts, resolves, findings)
     return Explanation(
         name=target.name,
         kind=target.kind,
@@ -216,6 +214,24 @@ def _verdict(facts: Facts, resolves: bool | None, findings: list[Finding]) -> st
         verdict += " in the cluster, but not with this host's resolver"
     failing = (finding.message for finding in findings if finding.code in _IN_VERDICT)
     return _sentences(verdict if verdict.endswith(".") else f"{verdict}.", *failing)
+
+
+def _call_verdict(facts: Facts, report: CallReport | MeshReport, findings: list[Finding]) -> str:
+    """Say whether the caller may call the service. ``findings`` has the reason of a refusal first."""
+    callee = facts.target.path if facts.target.service else facts.target.name
+    if isinstance(report, CallReport) and report.port:
+        callee += f" on port {report.port}"
+    if report.may_call and isinstance(report, MeshReport):
+        entry = mesh.admitting_entry(report.allow_from or (), facts.caller)
+        return f"{facts.caller} may call {callee}: allow_from has {entry}, and an instance with a mesh port is ready."
+    if report.may_call:
+        outcome = f"{facts.caller} may call {callee}."
+        findings = [finding for finding in findings if finding.code == "allowed"]
+    elif report.may_call is None:
+        outcome = f"Cannot tell whether {facts.caller} may call {callee}."
+    else:
+        outcome = f"{facts.caller} cannot call {callee}."
+    return " ".join([outcome, *(finding.message for finding in findings[:1])])
 
 
 def _sentences(*texts: str) -> str:
@@ -302,7 +318,7 @@ def _about_condition(host: str, condition: Json) -> Finding:
     remedy = f"Remedy: {condition['remedy']}."
     if condition["name"] == "container_labels":
         message = f"The host {host} has refused containers because of their labels. They may belong to other services."
-        remedy = f"The daemon's log on {host} (journalctl -u discovery) names each container and its error."
+        remedy = f"The log on {host} ({_LOG}) names each container and its error."
     elif condition["name"] == "registration":
         message = f"This may concern only other services: the host {host} {condition['what']}."
     return Finding("warning", "host_condition", message, remedy)
@@ -419,7 +435,7 @@ def _no_instances(facts: Facts, guess: str) -> Finding:
             state = "has no instances" if has_only_address else "has settings, but no instances"
         remedy = f"{guess}To register an instance: {register}"
         if any(each["name"] == "container_labels" for raised in facts.conditions.values() for each in raised):
-            remedy = f"{guess}If it is a container, read the daemon's log on its host. Otherwise, run: {register}"
+            remedy = f"{guess}If it is a container, run {_LOG} on its host. Otherwise, run: {register}"
         return Finding("error", "no_service", f"The service {target.path} {state}.", remedy)
     event = removals[0]
     deregistration = ("was deregistered", f"Register it again: {register}")

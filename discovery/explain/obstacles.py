@@ -95,15 +95,12 @@ class Fleet:
         self.callers: Final[list[Host]] = []
         self._by_kind: Final[dict[tuple[bool | str, ...], list[Host]]] = {}
         self._by_bridge: Final[dict[tuple[_Subnet, bool], list[Host]]] = {}
-        self._of_earlier_releases: Final[list[str]] = []  # they report no network
         for agent in agents:
             network = msgspec.convert(agent.get("network") or {}, HostNetwork)
             host = Host(agent["name"], agent.get("address", ""), network, agent.get("locality") or "")
             self.hosts.put(host.name, host)
             if agent.get("network") and agent["status"] == "alive":
                 self._add_caller(host)
-            elif agent.get("network") is None and agent["status"] == "alive":
-                self._of_earlier_releases.append(host.name)
         self._prefix_lengths: Final = sorted({subnet.prefixlen for subnet, _ in self._by_bridge})
 
     def _add_caller(self, host: Host) -> None:
@@ -129,8 +126,7 @@ class Fleet:
         """Return the hosts that may have containers but lack the overlay, if any other host has it."""
         if not any(host.network.has_overlay for host in self.callers):
             return []
-        lacking = [host.name for host in self.callers if host.network.has_containers and not host.network.has_overlay]
-        return lacking + self._of_earlier_releases
+        return [host.name for host in self.callers if host.network.has_containers and not host.network.has_overlay]
 
     def only_tracking(self) -> list[str]:
         """Return the hosts that register their containers, but lack the overlay."""

@@ -100,21 +100,7 @@ def diagnose_call(facts: Facts, resolves: bool | None) -> tuple[CallReport, list
         may_call = False
     elif resolves and "warning" in severities:
         may_call = None
-    return CallReport(facts.calling_host or facts.caller, facts.typed_port or None, may_call), findings
-
-
-def verdict(facts: Facts, report: CallReport, findings: list[Finding]) -> str:
-    """Say whether the caller may call the service. ``findings`` has the reason of a refusal first."""
-    callee = facts.target.path if facts.target.service else facts.target.name
-    callee += f" on port {report.port}" if report.port else ""
-    if report.may_call:
-        outcome = f"{report.caller} may call {callee}."
-        findings = [finding for finding in findings if finding.code == "allowed"]
-    elif report.may_call is None:
-        outcome = f"Cannot tell whether {report.caller} may call {callee}."
-    else:
-        outcome = f"{report.caller} cannot call {callee}."
-    return " ".join([outcome, *(finding.message for finding in findings[:1])])
+    return CallReport(facts.caller, facts.typed_port or None, may_call), findings
 
 
 def _private(view: Json) -> PrivateContainer | None:
@@ -153,6 +139,7 @@ def _judge_all(facts: Facts, caller: _Caller, callees: Collection[Json]) -> list
     if facts.is_bare_in_project and isinstance(caller.identity, CallerGroup) and callees:
         group, name = caller.identity, facts.target.service
         agents = facts.fleet.hosts.viewpoint(caller.host).agents
+        names = facts.fleet.hosts.container_names(caller.host.network.environment)
         listed = {(each.namespace, each.name) for each in caller.host.network.container_services}
         cause = ""
         if (group.project, name) in listed:
@@ -160,8 +147,7 @@ def _judge_all(facts: Facts, caller: _Caller, callees: Collection[Json]) -> list
             cause = "" if callees else "the bare name means only this host's container, which is not ready"
         elif caller.is_podman:
             cause = "Podman hides the caller's project from DNS, so a bare name has no address on other hosts"
-        privates = list(filter(None, map(_private, callees)))
-        if not cause and privates and not any(private.has_member(group) for private in privates):
+        elif not names.is_on_network_of(group, name.encode()):
             cause = "a bare name exists only on the networks of its containers, and the caller is on none of them"
         if cause:
             remedy = f"Call {name}.{group.project} instead."

@@ -8,7 +8,7 @@ import re
 import pytest
 
 from harness.cluster.engine_hosts import TIMEOUT_S, docker_on, hosts_with_engines
-from harness.cluster.hosts import in_namespace
+from harness.cluster.hosts import NETWORK, in_namespace
 from harness.cluster.setup_hosts import join_commands
 from harness.waiting import eventually
 
@@ -16,9 +16,9 @@ pytestmark = pytest.mark.system
 
 
 def start(host, service, name=""):
-    """Start a container that answers with its name, which by default is that of its service."""
+    """Start a container that answers with its name, which by default is that of its service. It exposes port 80."""
     name = name or service
-    script = f"echo {name} >/www/index.html; exec httpd -f -p 80 -h /www"
+    script = f"echo {name} >/www/index.html; httpd -p 81 -h /www; exec httpd -f -p 80 -h /www"
     settings = {"Dns": [host.machine.address], "DnsSearch": ["default.svc.cluster.local"]}
     labels = {"discovery.service": service}
     return host.engine.run(name, "sh", "-c", script, labels=labels, host=settings, ExposedPorts={"80/tcp": {}})
@@ -84,6 +84,81 @@ def test_edge_is_the_first_container_host_and_leaves_and_returns(tmp_path):
         refused = worker.machine.shell("discovery upgrade --data-dir /var/lib/discovery")
         assert refused.returncode == 1
         assert "discovery overlay add --container-network" in refused.stderr
+
+
+@pytest.mark.long
+def test_adoption_turns_on_no_service_addresses_and_asks_if_they_are_on(tmp_path):
+    with hosts_with_engines(tmp_path, {"n1": docker_on(1), "worker": docker_on(2)}) as (n1, worker):
+        _, join_edge = join_commands(n1.set_up_tracking("discovery init --containers"))
+        worker.set_up_tracking(join_edge)
+        n1.run("discovery settings --no-service-addresses")
+        web, billing = start(n1, "web"), start(worker, "billing")
+        assert call_once_registered(worker, billing, "billing") == "billing"
+
+        assert "Service addresses are off" in n1.run("discovery overlay add")
+        eventually(lambda: call(web, "web:81") == "web", TIMEOUT_S, "a call to a port that is not exposed")
+
+        n1.run("discovery settings --service-addresses")
+        refused = worker.machine.shell("discovery overlay add")
+        assert refused.returncode == 1
+        assert "only at the ports that its instances register or expose" in refused.stderr
+        assert call(billing, "billing:81") == "billing"
+        worker.run("discovery overlay add --yes")
+        eventually(lambda: call(web, "billing") == "billing", TIMEOUT_S, "a call through the tunnel")
+
+
+def stop_all(host):
+    """Stop the daemon and the container process, as a reboot without systemd does."""
+    holder = "from discovery.containers.lock import *; print(holder(Path('/var/lib/discovery/overlay')))"
+    for pid in (host.run(f'python -c "{holder}"').strip(), host.supervisor()):
+        host.run(f"kill {pid}; while [ -e /proc/{pid}/exe ]; do sleep 0.05; done")
+
+
+@pytest.mark.long
+def test_moved_host_keeps_its_containers_on_the_network(tmp_path):
+    with hosts_with_engines(tmp_path, {"n1": docker_on(1), "worker": docker_on(1)}) as (n1, worker):
+        _, join_edge = join_commands(n1.set_up("discovery init --container-network"))
+        worker.set_up(join_edge)
+        web = start(n1, "web")
+        start(worker, "billing")
+        assert call_once_registered(n1, web, "billing") == "billing"
+
+        for last, is_stopped in ((12, False), (22, True)):
+            if is_stopped:
+                stop_all(worker)
+            worker.machine.address = f"{NETWORK}.{last}"
+            worker.run(f"ip -4 address flush dev eth0; ip address add {worker.machine.address}/24 dev eth0")
+
+            worker.run(f"discovery set-address {worker.machine.address}")
+
+            late = start(worker, f"late{last}")
+            eventually(lambda: call(web, "billing") == "billing", TIMEOUT_S, "a call to the moved host")
+            eventually(lambda: call(late, "web") == "web", TIMEOUT_S, "a call from it")  # noqa: B023
+            eventually(lambda: call(web, f"late{last}") == f"late{last}", TIMEOUT_S, "a new container")  # noqa: B023
+
+        worker.run("ip address add fd00::2/64 dev eth0 nodad")
+        assert "needs an IPv4 address" in worker.machine.shell("discovery set-address fd00::2").stderr
+        assert "fd00::2" not in worker.run("cat /etc/discovery/discovery.toml")
+
+
+@pytest.mark.long
+def test_removal_without_the_daemon_says_to_start_it(tmp_path):
+    with hosts_with_engines(tmp_path, {"n1": docker_on(1)}) as [n1]:
+        n1.set_up("discovery init --container-network")
+        web = start(n1, "web")
+        assert call_once_registered(n1, web, "web") == "web"
+        pid = n1.supervisor()
+        n1.run(f"kill {pid}; while [ -e /proc/{pid}/exe ]; do sleep 0.05; done")
+
+        result = n1.machine.shell("discovery overlay remove")
+
+        assert result.returncode == 1
+        assert "the daemon does not run" in result.stderr
+        assert "discovery" not in n1.run("ip link; nft list ruleset")
+        n1.run(re.findall(r"`(setsid .+)`", result.stderr)[0])
+        eventually(lambda: n1.run("discovery overlay remove"), TIMEOUT_S, "the rest of the removal")
+        assert "no host has the overlay" in n1.run("discovery overlay list")
+        eventually(lambda: n1.resolve("web.default") == [web.address()], TIMEOUT_S, "the bridge address")
 
 
 def resolve_on(host, container, name):

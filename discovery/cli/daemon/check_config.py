@@ -72,7 +72,7 @@ def check_config(as_json: bool, quiet: bool, config: Path | None, **flags: Any) 
 
 def _check(config: Config, raw: RawConfig) -> tuple[list[str], list[str]]:
     """Return the errors and the notes of a configuration and of the files that it names."""
-    errors = [error.detail for error in raw.errors] + [*_data_dir_errors(config), *_backup_errors(config)]
+    errors = [error.detail for error in raw.errors] + list(_data_dir_errors(config))
     notes = [*raw.warnings, *_certificate_warnings(config)]
     if config.services_dir:
         file_errors, file_notes = _check_service_files(config)
@@ -102,26 +102,20 @@ def _row(entry: tuple[str, Any, str]) -> tuple[str, str, str]:
 
 
 def _data_dir_errors(config: Config) -> Iterator[str]:
-    """Yield conflicts with the data directory, if it exists and is readable."""
-    try:
-        identity = msgspec.json.decode((Path(config.data_dir) / "identity.json").read_bytes())
-        pairs = (("id", config.id, identity["node"]), ("zone", config.zone, identity["zone"]))
-    except (OSError, ValueError, KeyError, TypeError):
-        return
-    for key, configured, stored in pairs:
-        if configured != stored:
+    """Yield conflicts with the data directory. Verify the file of ``--restore``, unless the node would ignore it."""
+    identity: dict[str, Any] = {}
+    with contextlib.suppress(OSError, msgspec.DecodeError):  # it may not exist yet, or belong to another user
+        identity = msgspec.json.decode((Path(config.data_dir) / "identity.json").read_bytes(), type=dict[str, Any])
+    for key, configured, stored in (
+        ("id", config.id, identity.get("node")),
+        ("zone", config.zone, identity.get("zone")),
+    ):
+        if stored not in (None, configured):
             yield (
                 f"{config.data_dir}: {key}: this data directory was created with {key} {stored}; "
                 f"use that {key} or another data_dir (got {configured!r})"
             )
-
-
-def _backup_errors(config: Config) -> Iterator[str]:
-    """Verify the file of ``--restore``, unless the data directory belongs to a cluster and the file is ignored."""
-    with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
-        if msgspec.json.decode((Path(config.data_dir) / "identity.json").read_bytes())["cluster"]:
-            return
-    if config.restore:
+    if config.restore and not identity.get("cluster"):
         from discovery.node.bootstrap import verify  # slow to import
 
         try:

@@ -50,8 +50,7 @@ def add(
     """Give this host the container network.
 
     CIDR is the range of the cluster addresses. It defaults to that of the other hosts, or else to 10.210.0.0/16.
-    Containers keep running. A daemon under systemd restarts once, to lose the engine's socket. Running the command
-    again is harmless.
+    Containers keep running. The daemon restarts if its settings change. Running the command again is harmless.
 
     Before running containers lose access or names, it lists them, and asks.
     """
@@ -68,7 +67,11 @@ def add(
         daemon.wait_until_ready()
         daemon = setup.add(daemon, setup.OverlayOptions(cidr or "", overlay_public, environment, yes), progress)
         containers.warn_of_conditions(daemon)
-        paragraphs = [setup.summary(daemon), *commands.firewall_instructions(daemon)]
+        paragraphs = [
+            output.fields(daemon.runner.instructions()),
+            setup.summary(daemon),
+            *commands.firewall_instructions(daemon),
+        ]
         paragraphs += engine_setting.instructions(daemon, engine_setting.choose_servers(daemon))
     click.echo("\n\n".join(filter(None, paragraphs)))
 
@@ -80,15 +83,16 @@ def remove(config_dir: Path | None, timeout_s: float) -> None:
     """Take this host out of the container network.
 
     Removes the unit, the interface and the rules, and gives the host's block back. Connections to cluster addresses
-    end. Containers keep running, and the daemon registers them itself; under systemd it restarts for that. If the
-    daemon or its configuration is broken, the command still removes the tunnel, and says what is left to do.
+    end. Containers keep running, and the daemon restarts to register them itself. If the daemon or its configuration
+    is broken, the command still removes the tunnel, and says what is left to do.
     """
     from discovery.cli.setup import overlay_removal
 
     layout = commands.layout_of(config_dir, timeout_s)
     with commands.running(layout) as progress:
-        config = overlay_removal.remove(layout, timeout_s, progress)
-    click.echo(f"{config.id} does not have the overlay now")
+        daemon = overlay_removal.remove(layout, timeout_s, progress)
+    config = daemon.config
+    click.echo(f"{config.id} does not have the overlay now\n{output.fields(daemon.runner.instructions())}")
     if config.containers.environment:
         output.note(f"note: it stays in the environment {config.containers.environment}")
 
@@ -126,7 +130,7 @@ def show(as_json: bool, client: http.Client) -> None:
     help="Configuration file of this host's daemon",
 )
 def run(file: Path) -> None:
-    """Run the overlay process, as discovery-overlay.service does.
+    """Run the container process, as discovery-overlay.service does.
 
     It registers this host's containers and writes their rules. It needs CAP_NET_ADMIN, CAP_NET_RAW and the engines'
     sockets. The tunnel and the rules stay when it exits. It executes itself again on SIGHUP, and when the daemon starts
@@ -149,7 +153,7 @@ def run(file: Path) -> None:
     try:
         lock.acquire(directory)
     except BlockingIOError:
-        output.fail("the overlay process is already running")
+        output.fail("the container process is already running")
     except OSError as error:
         output.fail(str(error), hint="start the daemon first, and run this as root")
 
@@ -161,7 +165,7 @@ def run(file: Path) -> None:
 
 @overlay.command()
 def down() -> None:
-    """Remove the tunnel and rules until the overlay process next runs."""
+    """Remove the tunnel and rules until the container process next runs."""
     from discovery.network.kernel import control
 
     try:

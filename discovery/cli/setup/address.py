@@ -18,7 +18,7 @@ import msgspec
 
 from discovery.access import join_token
 from discovery.cli.common.progress import Progress
-from discovery.cli.setup import configuration, preflight, remote, runners, steps
+from discovery.cli.setup import configuration, overlay_runner, preflight, remote, runners, steps
 from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.layout import Layout, rewrite
 from discovery.cli.setup.local import PROBE_TIMEOUT_S, LocalDaemon
@@ -29,6 +29,7 @@ from discovery.config.loader import load
 from discovery.config.schema import Config
 from discovery.edge import removal
 from discovery.frontend import own_addresses
+from discovery.network.model import plan
 from discovery.raft.protocol.identity import Identity
 from discovery.security import ca
 from discovery.syntax import inputs
@@ -57,6 +58,9 @@ def move(
     if not host.has_address(new):
         hint = "add it to an interface first; `ip address` lists the current ones"
         raise SetupError(f"{new} is not an address of this host", hint)
+    if config.containers.overlay and not plan.is_routable(new):
+        message = f"the container network needs an IPv4 address that other hosts reach, not {new}"
+        raise SetupError(message, "choose another address, or first run `discovery overlay remove`")
     members = _check_edge(layout, peers) if is_edge else _check_node(layout, config, old, new, peers)
     text = user_files.read_text(layout.config)
     try:
@@ -79,14 +83,15 @@ def move(
     previous = (is_edge and daemon.address()) or old  # an edge may have found its address at its start
     if pending.exists() or (is_edge and previous != new) or not runners.running_pid(layout):
         progress.label = f"restarting {config.id}"
-        daemon.runner.restart()
+        daemon = daemon.restarted()
     daemon.wait_until_listening()
-    pending.unlink(missing_ok=True)
     if not is_edge:
         progress.label = "storing the address in the cluster"
         _update_member(daemon, peers)
     progress.label = f"waiting for {config.id} to become ready"
     daemon.wait_until_ready()
+    if config.containers.overlay:  # after a reboot without systemd, the container process does not run
+        overlay_runner.restart(layout, daemon.runner)
     return daemon, previous
 
 
@@ -142,7 +147,7 @@ def _check_ports(config: Config, old: str, new: str) -> None:
         http_port, dns_port, raft_port = (inputs.host_port(listen)[1] for listen in listeners)
         listed = {inputs.host_port(listen)[0] for listen in (*config.http.listen, *config.dns.listen)}
         if new not in listed and not any(map(is_wildcard, (*config.http.listen, *config.dns.listen))):
-            preflight.check_free(new, http_port, dns_port, raft_port)
+            preflight.check_free(new, dns_port, http_port, raft_port)
 
 
 def _check_edge(layout: Layout, peers: Collection[str]) -> dict[str, str]:

@@ -10,6 +10,7 @@ from discovery.containers.model.container import Container, Inspected
 from discovery.containers.model.labels import DEFAULT_NAMESPACE
 from discovery.containers.model.selection import Sources, select_services
 from discovery.network.model.targets import private_container
+from discovery.text import brief
 from discovery.traffic.projects import EVERY, Opening, PrivateContainer
 
 
@@ -21,6 +22,17 @@ def effects(containers: Sequence[Container], before: Sources, after: Sources, op
     if before.environment != after.environment:
         lines += _renaming(containers, before, after)
     return lines
+
+
+def of_service_addresses(tracking_hosts: Sequence[str]) -> list[str]:
+    """Return what the containers of a host lose when its DNS starts to answer with service addresses."""
+    lines = [
+        "Service addresses are on. Callers on this host will reach a service only at the ports that its instances "
+        "register or expose, even if they use bridge or routed addresses now."
+    ]
+    if tracking_hosts:
+        lines.append(f"Those addresses reach no container on {brief(tracking_hosts)}, until you add the network there.")
+    return [*lines, "To keep a service's addresses, first run `discovery service set NAME --no-service-address`."]
 
 
 def _private(containers: Sequence[Container], sources: Sources) -> list[tuple[str, PrivateContainer]]:

@@ -421,6 +421,8 @@ def set_address(
     ip = chosen.ip
     with running(layout) as progress:
         daemon, old = address.move(layout, chosen, dict(peers), timeout_s, progress)
+        if daemon.config.containers.overlay:  # a public address closes the tunnel, for example
+            containers.warn_of_conditions(daemon)
         left = address.left_behind(daemon, old, ip)
         summary = _summary(daemon, daemon.write_profile())
         settings: list[str] = []
@@ -460,17 +462,13 @@ def setup_engine(replace: bool, yes: bool, config_dir: Path | None) -> None:
     restarts; if containers are running, the command asks first. If Docker does not start, the previous file comes back.
     Running the command again is harmless.
     """
-    from discovery.cli.setup import engine_setting, steps  # imported late to keep --help and completion quick
+    from discovery.cli.setup import containers, engine_setting  # imported late to keep --help and completion quick
 
     layout = layout_of(config_dir)
     with running(layout) as progress:
         preflight.require_root("the engine's setting")
-        daemon = steps.local_daemon(layout, timeout_s=1)
-        if not daemon.config.containers.engines:
-            hint = "repeat its `init` or `join` command with --container-network"
-            raise SetupError("this host does not register containers", hint)
-        if not daemon.address():  # containers would be left without a name server
-            raise SetupError(f"{daemon.config.id} does not respond", "start it, then run this command again")
+        daemon = _responding_daemon(layout)  # otherwise containers would be left without a name server
+        containers.require_engines(daemon.config.containers.engines)
         progress.label = "configuring the engine"
         for text in engine_setting.apply(daemon, may_replace=replace, is_confirmed=yes):
             progress.stop()
@@ -513,17 +511,17 @@ def setup_resolver(
             lines = setting.remove()
         elif servers:
             lines = setting.apply(servers, zone or DEFAULT_ZONE, may_replace=replace)
-        else:
+        elif layout.config.exists():
             lines = setting.apply_for(_responding_daemon(layout), may_replace=replace)
+        else:
+            hint = "run `discovery init` or `discovery join` first, or pass --name-server or --config-dir"
+            raise SetupError(f"this host has no daemon: {layout.config} does not exist", hint)
     click.echo("\n".join(lines))
 
 
 def _responding_daemon(layout: Layout) -> LocalDaemon:
     from discovery.cli.setup import steps
 
-    if not layout.config.exists():
-        hint = "run `discovery init` or `discovery join` first, or pass --name-server or --config-dir"
-        raise SetupError(f"this host has no daemon: {layout.config} does not exist", hint)
     daemon = steps.local_daemon(layout, timeout_s=1)
     if not daemon.address():
         raise SetupError(f"{daemon.config.id} does not respond", "start it, then run this command again")
@@ -577,7 +575,7 @@ def _take_overlay_options(flags: dict[str, Any]) -> OverlayOptions:
 
 
 def _settings(config_dir: Path | None, containers: Sequence[str] = (), **flags: Any) -> Options:
-    from discovery.cli.setup.steps import Options
+    from discovery.cli.setup import steps
 
     if flags["timeout_s"] <= 0 or flags.get("cert_lifetime_s") == 0:
         raise click.UsageError("--wait and --cert-lifetime must be longer than 0")
@@ -585,19 +583,14 @@ def _settings(config_dir: Path | None, containers: Sequence[str] = (), **flags: 
     default = default_layout(os.geteuid() == 0, os.environ)
     layout = Layout(config_dir or default.config_dir, flags["data_dir"] or default.data_dir)
     if overlay.is_implied and not containers:
-        return Options(layout, **flags)
-    engines = _engines(containers or _configured_engines(layout) or [""], layout, flags["systemd"])
-    return Options(layout, engines=engines, overlay=overlay, **flags)
-
-
-def _configured_engines(layout: Layout) -> Sequence[str]:
-    from discovery.cli.setup import steps
-
-    if not layout.config.exists():
-        return ()
-    with running(layout):
-        _, config = steps.existing(layout)
-    return config.containers.engines
+        return steps.Options(layout, **flags)
+    configured: Sequence[str] = ()
+    if layout.config.exists():
+        with running(layout):
+            configured = steps.existing(layout)[1].containers.engines
+    engines = _engines(containers or configured or [""], layout, flags["systemd"])
+    keeps_what_it_has = overlay.is_implied and configured
+    return steps.Options(layout, engines=engines, overlay=None if keeps_what_it_has else overlay, **flags)
 
 
 def _engines(values: Sequence[str], layout: Layout, systemd: bool) -> Sequence[str]:

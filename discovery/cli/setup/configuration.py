@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from ipaddress import ip_address
 from typing import Final
+
+import tomlkit
 
 from discovery.cli.setup import toml_edit
 from discovery.cli.setup.layout import Layout
@@ -190,10 +191,5 @@ def _listen(host: Host, port: int, is_edge: bool) -> list[str]:
 
 def _document(host: Host, cluster: Cluster, layout: Layout, sections: Mapping[str, Mapping[str, Value]]) -> str:
     top = {"id": host.id, "data_dir": str(layout.data_dir), "zone": cluster.zone, "datacenter": cluster.datacenter}
-    tables = [f"\n[{name}]\n{_pairs(values)}" for name, values in sections.items() if values]
-    return HEADER + _pairs(top) + "".join(tables)
-
-
-def _pairs(values: Mapping[str, Value]) -> str:
-    """Format TOML lines. The keys are option names and node ids, which need no quotes."""
-    return "".join(f"{key} = {json.dumps(value, ensure_ascii=False)}\n" for key, value in values.items())
+    tables = {name: values for name, values in sections.items() if values}
+    return HEADER + tomlkit.dumps(top | tables)

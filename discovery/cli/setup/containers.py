@@ -1,21 +1,20 @@
-"""The option ``--containers`` of ``init`` and ``join``: find the engines, and connect the daemon to them."""
+"""Find this host's container engines, and make the container process follow them."""
 
 from __future__ import annotations
 
 import contextlib
 import os
 import shutil
-import subprocess
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
 from discovery.cli.common import output
-from discovery.cli.setup import engine_setting, engine_survey, name_servers, preflight, runners, toml_edit
+from discovery.cli.setup import engine_setting, engine_survey, name_servers, preflight, programs, runners
 from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.join_tokens import CONTAINERS_HINT
-from discovery.cli.setup.layout import Layout, rewrite
-from discovery.cli.setup.local import LocalDaemon
+from discovery.cli.setup.layout import Layout
+from discovery.cli.setup.local import LocalDaemon, set_options
 from discovery.conditions import Condition
 from discovery.config.addresses import parse_ip
 from discovery.config.loader import load
@@ -25,7 +24,7 @@ from discovery.containers.model import resolvers
 from discovery.errors import ConfigError
 from discovery.frontend.container_link import SILENT_OVERLAY, STARTING
 from discovery.syntax.inputs import join_host_port
-from discovery.system import host, user_files
+from discovery.system import host
 
 PODMAN_ALIVE_FILE: Final = Path("/run/libpod/alive")  # the first command after a boot creates it
 RETRY_WAIT_S: Final = 10.0
@@ -70,7 +69,7 @@ def find(urls: Sequence[str], systemd: bool) -> list[str]:
     if systemd and not (given or usual) and shutil.which("podman"):
         usual = [podman]
     if systemd and podman in (*given, *usual):
-        runners.enable_podman_socket()
+        programs.systemctl("enable", "--now", "podman.socket")
 
     engines = []
     failures = []
@@ -78,10 +77,10 @@ def find(urls: Sequence[str], systemd: bool) -> list[str]:
         try:
             engine_survey.identify(url, may_start=True)  # during a boot, Docker may still wait for its turn
             engines.append(url)
-        except ConnectionError as error:
-            failures.append(str(error))
+        except engine_survey.NoEngine as error:
             if url in given:
-                raise SetupError(failures[-1], "start the engine, or correct the URL") from error
+                raise
+            failures.append(str(error))
     if not engines:
         remedy = "start Docker or `podman system service --time=0`, pass --containers=URL, or omit --containers"
         raise SetupError(failures[0] if failures else "found no socket of Docker or Podman on this host", remedy)
@@ -90,52 +89,48 @@ def find(urls: Sequence[str], systemd: bool) -> list[str]:
     return engines
 
 
+def require_engines(engines: Sequence[str]) -> None:
+    """Raise SetupError if a host has none."""
+    if not engines:
+        remedy = "repeat its `init` or `join` command with --container-network"
+        raise SetupError("this host does not register containers", remedy)
+
+
 def sockets_of(engines: Sequence[str]) -> list[Path]:
     """Return the sockets of the local engines, as far as they exist now."""
     paths = (Path(url.removeprefix(_UNIX)) for url in engines if url.startswith(_UNIX))
     return [path for path in paths if os.path.exists(path)]
 
 
-def share_sockets(layout: Layout, runner: runners.Runner) -> None:
-    """Give the configured engines to the process that follows them. Note it if the daemon must restart for that."""
+def share_sockets(layout: Layout, runner: runners.Runner, engines: Sequence[str] = ()) -> None:
+    """Give engines, by default the configured ones, to the unit that follows them. A detached process has them."""
     settings = load(layout.config, {}, {}).containers
-    was_pending = layout.restart_marker.exists()
-    layout.restart_marker.touch()  # first, in case the command is interrupted
-    has_changed = runner.share_sockets(sockets_of(settings.engines), has_network=bool(settings.overlay))
-    if not (has_changed or was_pending):
-        layout.restart_marker.unlink()
+    sockets = sockets_of(engines or settings.engines)
+    if isinstance(runner, runners.Systemd) and runners.share_with_unit(sockets, has_network=bool(settings.overlay)):
+        layout.restart_marker.touch()  # a process keeps the groups of its start
 
 
-def configure(layout: Layout, engines: Sequence[str], address: str, runner: runners.Runner) -> bool:
-    """Add engines to the configuration and share their sockets. Return whether a running daemon must restart.
+def configure(layout: Layout, engines: Sequence[str], address: str, runner: runners.Runner) -> None:
+    """Add engines to the configuration, and share their sockets.
 
     Args:
         address: the address of this host, at which its containers then reach DNS.
     """
     config = load(layout.config, {}, {})
-    before = user_files.read_text(layout.config)
     known = {os.path.realpath(url.removeprefix(_UNIX)) for url in config.containers.engines}
     added = [url for url in engines if os.path.realpath(url.removeprefix(_UNIX)) not in known]
-    values: dict[tuple[str, str], str | list[str]] = {}
+    values: dict[str, str | list[str]] = {}
     if added:
-        values["containers", "engines"] = [*config.containers.engines, *added]
+        values["containers.engines"] = [*config.containers.engines, *added]
     if not name_servers.own(config, address) and _can_serve_dns(address):
-        values["dns", "listen"] = [*config.dns.listen, join_host_port(address, DNS_PORT)]
+        values["dns.listen"] = [*config.dns.listen, join_host_port(address, DNS_PORT)]
         if config.edge.follow:  # `discovery set-address` then moves the listener too
-            values["agent", "address"] = address
-    serves_dns = name_servers.own(config, address) or ("dns", "listen") in values
+            values["agent.address"] = address
+    serves_dns = name_servers.own(config, address) or "dns.listen" in values
     if serves_dns and not config.dns.forward and host.RESOLVER_FILE.exists():
-        values["dns", "forward"] = [str(host.RESOLVER_FILE)]
-    text = before
-    try:
-        for (table, key), value in values.items():
-            text = toml_edit.put(text, table, key, value)
-    except ValueError as error:
-        raise SetupError(f"{layout.config}: {error}", "add that line yourself, then run this command again") from error
-    has_new_access = runner.share_sockets(sockets_of(engines), has_network=bool(config.containers.overlay))
-    if text != before:
-        rewrite(layout.config, text)
-    return has_new_access or text != before
+        values["dns.forward"] = [str(host.RESOLVER_FILE)]
+    share_sockets(layout, runner, engines)
+    set_options(layout, values)
 
 
 def _can_serve_dns(address: str) -> bool:
@@ -143,7 +138,7 @@ def _can_serve_dns(address: str) -> bool:
     try:
         if (ip := parse_ip(address)) is None or ip.is_loopback:
             raise SetupError(f"they cannot reach {address}", "give it another address with `discovery set-address`")
-        preflight.check_dns_port(address, DNS_PORT)
+        preflight.check_free(address, DNS_PORT)
     except SetupError as error:
         remedy = f"{error.hint}, then repeat this command"
         output.warn(f"containers cannot use this host as their name server: {error}; {remedy}")
@@ -228,7 +223,7 @@ def _advice_about_engines(config: Config, address: str) -> Iterator[Condition]:
             continue
         try:
             found = engine_survey.survey(url)
-        except ConnectionError:
+        except engine_survey.NoEngine:
             continue  # the tracker reports that
         if engine_setting.has_usual_files(url):
             yield from name_servers.advice(name_servers.engine_of(found.release, config), server, found.containers)
@@ -247,7 +242,6 @@ def _labeled_containers() -> list[str]:
     ids: list[str] = []
     for command in commands:
         arguments = [*command, "ps", "--quiet", "--filter", "label=discovery.service"]
-        with contextlib.suppress(OSError, subprocess.SubprocessError):
-            result = subprocess.run(arguments, capture_output=True, timeout=LIST_TIMEOUT_S, check=True)  # noqa: S603
-            ids += result.stdout.decode(errors="replace").split()
+        with contextlib.suppress(SetupError):
+            ids += programs.run(*arguments, timeout_s=LIST_TIMEOUT_S).split()
     return ids

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import subprocess
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -13,9 +12,9 @@ from typing import Any, Final
 from urllib.parse import urlsplit
 
 from discovery.cli.common import output
-from discovery.cli.setup import engine_survey, name_servers, preflight, runners
+from discovery.cli.setup import engine_survey, name_servers, preflight, programs, runners
 from discovery.cli.setup.errors import SetupError
-from discovery.cli.setup.layout import PUBLIC, Layout, keep_copy, rewrite, write
+from discovery.cli.setup.layout import Layout, keep_copy, rewrite, write_setting
 from discovery.cli.setup.local import LocalDaemon
 from discovery.cli.setup.name_servers import COMMAND, Docker, Engine
 from discovery.containers.model.releases import Feature
@@ -89,7 +88,7 @@ def instructions(daemon: LocalDaemon, servers: NameServers, *, must_replace: boo
     for url in config.containers.engines if servers.best or config.containers.overlay else ():
         try:
             engine = name_servers.engine_of(engine_survey.identify(url), config)
-        except ConnectionError as error:
+        except engine_survey.NoEngine as error:
             output.warn(f"{error}; to see its setting, start it and repeat `init` or `join` with --containers")
             continue
         command = ""
@@ -127,7 +126,7 @@ def apply(daemon: LocalDaemon, *, may_replace: bool, is_confirmed: bool) -> Iter
     for url in config.containers.engines:
         try:
             engine = name_servers.engine_of(engine_survey.identify(url), config)
-        except ConnectionError as error:
+        except engine_survey.NoEngine as error:
             obstacles.append(f"{error}; start it, then run this command again")
             continue
         by_hand = engine.setting(servers.best, config.zone)
@@ -175,7 +174,7 @@ def _describe_unchanged(engine: Engine) -> str:
 def _change(engine: Engine, url: str, needed: Mapping[str, Any], is_confirmed: bool) -> str:
     """Write the keys, and make the engine read them. If that fails, put its file back."""
     is_docker = isinstance(engine, Docker)
-    must_restart = is_docker and _run("systemctl", "is-active", "docker.service").returncode == 0
+    must_restart = is_docker and programs.succeeds("systemctl", "is-active", "docker.service")
     if must_restart and not is_confirmed:
         _confirm_restart(url)
 
@@ -190,16 +189,13 @@ def _change(engine: Engine, url: str, needed: Mapping[str, Any], is_confirmed: b
         lines.append("Docker does not run as docker.service, so restart it yourself")
     else:
         # Podman's API reads its files once, and the tracker keeps it running. Containers outlast its restart.
-        _run("systemctl", "try-restart", "podman.service")
+        programs.succeeds("systemctl", "try-restart", "podman.service")
         lines.append("new containers have the setting. Create the existing ones again")
     return "\n".join(lines)
 
 
 def _confirm_restart(url: str) -> None:
-    try:
-        names = engine_survey.running_names(url)
-    except ConnectionError as error:
-        raise SetupError(str(error), "nothing has changed. Start Docker, then run this command again") from error
+    names = sorted(container.name for container in engine_survey.running(url))
     if not names:
         return
     lines = [
@@ -212,10 +208,7 @@ def _confirm_restart(url: str) -> None:
 def _write(file: Path, text: str) -> Path | None:
     """Replace or create a file, and return the copy of the previous one."""
     if not file.exists():
-        if not file.parent.exists():
-            file.parent.mkdir(parents=True)
-            file.parent.chmod(0o755)  # whatever the umask, because rootless Podman reads it too
-        write(file, text, PUBLIC)
+        write_setting(file, text)
         return None
     backup = keep_copy(file)
     rewrite(file, text)
@@ -231,12 +224,13 @@ def _restore(file: Path, backup: Path | None) -> None:
 
 def _restart_docker(engine: Engine, file: Path, backup: Path | None) -> None:
     # An earlier mistake in the file would otherwise show only once the containers have stopped.
-    if engine.release.supports(Feature.VALIDATES_FILE):
-        result = _run("dockerd", "--validate", f"--config-file={file}")
-        if result.returncode > 0:
+    if engine.release.supports(Feature.VALIDATES_FILE) and programs.succeeds("dockerd", "--version"):
+        try:
+            programs.run("dockerd", "--validate", f"--config-file={file}")
+        except SetupError as error:
             _restore(file, backup)
-            message = f"Docker would not start with {engine.file}: {printable(result.stderr.strip())}"
-            raise SetupError(message, "nothing has changed. Correct the file, then run this command again")
+            hint = "nothing has changed. Correct the file, then run this command again"
+            raise SetupError(f"Docker would not start with {engine.file}: {error}", hint) from error
     if _start_docker_again():
         return
     _restore(file, backup)
@@ -246,13 +240,5 @@ def _restart_docker(engine: Engine, file: Path, backup: Path | None) -> None:
 
 
 def _start_docker_again() -> bool:
-    _run("systemctl", "reset-failed", "docker.service", "docker.socket")  # these units allow only three starts a minute
-    return _run("systemctl", "restart", "docker.service").returncode == 0
-
-
-def _run(*arguments: str) -> subprocess.CompletedProcess[str]:
-    """Run a program without a time limit, because Docker waits for its containers. A missing one returns -1."""
-    try:
-        return subprocess.run(arguments, capture_output=True, text=True, errors="replace", check=False)  # noqa: S603
-    except OSError as error:
-        return subprocess.CompletedProcess(arguments, -1, "", str(error))
+    programs.succeeds("systemctl", "reset-failed", "docker.service", "docker.socket")  # they allow 3 starts a minute
+    return programs.succeeds("systemctl", "restart", "docker.service", timeout_s=None)  # it waits for its containers

@@ -10,6 +10,7 @@ import os
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
+from discovery.cli.setup.errors import SetupError
 from discovery.config.schema import Config
 from discovery.containers.model import resolvers
 from discovery.containers.model.container import Container
@@ -24,6 +25,10 @@ STOPPED_MAX: Final = 50  # containers to inspect; an engine can have thousands, 
 _Result = TypeVar("_Result")
 
 
+class NoEngine(SetupError):
+    """An engine does not respond."""
+
+
 class Survey(NamedTuple):
     """An engine, those of its running containers that may call services, and some stopped ones."""
 
@@ -33,12 +38,12 @@ class Survey(NamedTuple):
 
 
 def identify(url: str, *, may_start: bool = False) -> Release:
-    """Return the release of the engine at a URL. Raises ConnectionError."""
+    """Return the release of the engine at a URL. Raises NoEngine."""
     return _ask(url, lambda engine: engine.identify(), may_start=may_start)
 
 
 def survey(url: str) -> Survey:
-    """Return the release and the containers of the engine at a URL. Raises ConnectionError."""
+    """Return the release and the containers of the engine at a URL. Raises NoEngine."""
 
     async def collect(engine: Engine) -> Survey:
         release = await engine.identify()
@@ -50,8 +55,8 @@ def survey(url: str) -> Survey:
     return _ask(url, collect)
 
 
-def running(url: str, *, reads_variables: bool) -> list[Container]:
-    """Return the running containers of the engine at a URL, as the tracker sees them. Raises ConnectionError."""
+def running(url: str, *, reads_variables: bool = False) -> list[Container]:
+    """Return the running containers of the engine at a URL, as the tracker sees them. Raises NoEngine."""
     return _ask(url, _inspect_running, reads_variables=reads_variables)
 
 
@@ -59,11 +64,6 @@ async def _inspect_running(engine: Engine) -> list[Container]:
     listed = await engine.list_containers()
     inspected = [await engine.inspect(entry.id) for entry in listed if entry.active]
     return [each for each in inspected if each is not None and each.alive]
-
-
-def running_names(url: str) -> list[str]:
-    """Return the names of all containers that the engine at a URL runs. Raises ConnectionError."""
-    return sorted(entry.name for entry in _ask(url, lambda engine: engine.list_containers()) if entry.active)
 
 
 def _ask(
@@ -82,7 +82,8 @@ def _ask(
     try:
         return asyncio.run(ask())
     except EngineUnavailable as error:
-        raise ConnectionError(f"cannot reach the container engine at {url}: {error}") from error
+        hint = "nothing has changed. Start the engine or correct its URL, then run this command again"
+        raise NoEngine(f"cannot reach the container engine at {url}: {error}", hint) from error
 
 
 def resolver_flaws(found: Survey, config: Config, address: str) -> list[tuple[str, resolvers.Flaw]]:

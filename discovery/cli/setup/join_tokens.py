@@ -104,11 +104,6 @@ def uses_systemd(node: Client) -> bool:
     return bool(output.require_success(node.get(f"{API}cluster")).json().get("systemd"))
 
 
-def overlay_range(node: Client) -> str:
-    """Return the range of the cluster's overlay, or an empty string if no host has it. Raises Unreachable, or exits."""
-    return str(options.read(node, f"{API}overlay").get("range", ""))
-
-
 def environments(node: Client) -> list[str]:
     """Return those of the hosts with the container network, where "" is none. Raises Unreachable, or exits."""
     hosts = options.read(node, f"{API}overlay").get("hosts", ())

@@ -47,10 +47,6 @@ class Layout:
         self.backups = self.data_dir / "backups"  # where a node keeps its own by default
         # This file exists from a change of the daemon's files until its restart.
         self.restart_marker = self.data_dir / "restart-pending"
-        # Likewise for a change of the overlay's settings, which needs only new processes.
-        self.overlay_marker = self.data_dir / "overlay-pending"
-        # This one exists from the adoption of the container network until the cluster has its settings.
-        self.adoption_marker = self.data_dir / "adoption-pending"
 
     def command(self, line: str, *, replace: bool) -> str:
         """Return the line that runs a command such as ``setup-engine`` for this layout."""
@@ -78,6 +74,21 @@ def rewrite(path: Path, text: str) -> None:
 def write(path: Path, text: str, mode: int) -> None:
     """Replace a file atomically and durably. No other user can read it before it has its mode."""
     atomic_file.write(path, text.encode(errors="surrogateescape"), mode)
+
+
+def write_setting(path: Path, text: str) -> None:
+    """Write a file for another program, such as a drop-in. Every user can read it, whatever the umask."""
+    if not path.parent.exists():
+        path.parent.mkdir(parents=True)
+        path.parent.chmod(0o755)
+    write(path, text, PUBLIC)
+
+
+def delete(path: Path) -> None:
+    """Remove a file if it exists, and its directory if that is empty then."""
+    path.unlink(missing_ok=True)
+    with contextlib.suppress(OSError):
+        path.parent.rmdir()
 
 
 class NewFiles:

@@ -1,12 +1,11 @@
-"""The daemon on this host: wait for it, and give the host's user a client profile for it."""
+"""The daemon on this host: change its options, wait for it, and give the host's user a client profile for it."""
 
 from __future__ import annotations
 
 import contextlib
 import json
 import os
-import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
@@ -15,10 +14,9 @@ import msgspec
 from discovery.access import host_tokens, trust
 from discovery.access.join_token import JoinToken
 from discovery.cli.common.progress import polls
-from discovery.cli.setup import live_upgrade, remote
+from discovery.cli.setup import remote, runners, toml_edit
 from discovery.cli.setup.errors import Refused, SetupError
-from discovery.cli.setup.layout import PRIVATE, Layout, make_way, write
-from discovery.cli.setup.runners import Runner
+from discovery.cli.setup.layout import PRIVATE, Layout, make_way, rewrite, write
 from discovery.client import known_cluster, profile
 from discovery.client.http import API, Client, Unreachable, path
 from discovery.client.problem import format_problem
@@ -26,16 +24,27 @@ from discovery.client.servers import server_url
 from discovery.conditions import Condition
 from discovery.config.loader import load
 from discovery.config.schema import Config
-from discovery.errors import NotFound, RegistryError
 from discovery.retry import server_list
 from discovery.security import client_tls
-from discovery.supervisor import upgrade_status
 from discovery.supervisor.sockets import dialable
 from discovery.system import user_files
 
-SETTLE_S: Final = 10.0  # for an election, or a live upgrade that an interrupted command has started
 POLL_INTERVAL_S: Final = 0.2
 PROBE_TIMEOUT_S: Final = 3.0
+
+
+def set_options(layout: Layout, values: Mapping[str, str | bool | list[str]]) -> None:
+    """Write options such as ``dns.listen`` to the configuration. :meth:`LocalDaemon.updated` puts them in effect."""
+    before = text = user_files.read_text(layout.config)
+    try:
+        for name, value in values.items():
+            table, key = name.split(".")
+            text = toml_edit.put(text, table, key, value)
+    except ValueError as error:
+        raise SetupError(f"{layout.config}: {error}", "add that line yourself, then run this command again") from error
+    if text != before:
+        layout.restart_marker.touch()  # first, in case the command is interrupted
+        rewrite(layout.config, text)
 
 
 class LocalDaemon:
@@ -45,7 +54,7 @@ class LocalDaemon:
         timeout_s: the longest time for each wait.
     """
 
-    def __init__(self, layout: Layout, config: Config, runner: Runner, timeout_s: float) -> None:
+    def __init__(self, layout: Layout, config: Config, runner: runners.Runner, timeout_s: float) -> None:
         self.layout = layout
         self.config = config
         self.runner = runner
@@ -64,36 +73,18 @@ class LocalDaemon:
         token = client_tls.read_token(token_file or own, "")
         return Client([self.url], token, tls_context=lambda: self._context)
 
-    def restarted(self, runner: Runner) -> LocalDaemon:
+    def restarted(self) -> LocalDaemon:
         """Restart the daemon, and return it with the configuration that it has read."""
+        runner = runners.installed(self.layout, self.is_edge)
         daemon = LocalDaemon(self.layout, load(self.layout.config, {}, {}), runner, self.timeout_s)
         runner.restart()
         daemon.wait_until_listening()
+        self.layout.restart_marker.unlink(missing_ok=True)
         return daemon
 
-    def reconfigured(self, runner: Runner) -> LocalDaemon:
-        """Like :meth:`restarted`, but DNS keeps answering. It cannot apply a change of the listeners or of the unit."""
-        # A live upgrade ends when the new process is ready. For that, a node needs a leader, but an edge only DNS.
-        readiness = "/readyz?for=dns" if self.is_edge else "/readyz"
-        if not self.wait(lambda: self._get(readiness) is not None, SETTLE_S):
-            return self.restarted(runner)
-        daemon = LocalDaemon(self.layout, load(self.layout.config, {}, {}), runner, self.timeout_s)
-        if not daemon.wait(daemon._replace_processes):
-            raise daemon._timed_out("did not accept its new configuration")
-        return daemon
-
-    def _replace_processes(self) -> bool:
-        try:
-            running = live_upgrade.find_daemon(self.layout.data_dir)
-            deadline = time.monotonic() + self.timeout_s
-            live_upgrade.replace(running, upgrade_status.read(running), deadline, report=lambda _: None)
-        except live_upgrade.Busy:
-            return False
-        except NotFound as error:
-            raise self.runner.failure(f"{self.config.id} stopped while it was applying its configuration") from error
-        except RegistryError as error:
-            raise self.runner.failure(f"{self.config.id} cannot apply its configuration: {error.detail}") from error
-        return True
+    def updated(self) -> LocalDaemon:
+        """Restart the daemon if this command or an interrupted one has changed its files, and return it."""
+        return self.restarted() if self.layout.restart_marker.exists() else self
 
     def wait(self, condition: Callable[[], object], timeout_s: float | None = None) -> bool:
         """Return whether a condition became true in time. Raises SetupError if the daemon exits."""

@@ -10,34 +10,34 @@ from typing import Final
 
 import msgspec
 
+from discovery.access import acl, host_tokens
 from discovery.cli.common import output
 from discovery.cli.common.progress import Progress
-from discovery.cli.setup import (
-    container_network,
-    containers,
-    join_tokens,
-    overlay_runner,
-    preflight,
-    runners,
-    toml_edit,
-)
+from discovery.cli.setup import adoption, containers, engine_survey, overlay_runner, preflight, runners
 from discovery.cli.setup.errors import SetupError
-from discovery.cli.setup.layout import Layout, rewrite
-from discovery.cli.setup.local import LocalDaemon
+from discovery.cli.setup.layout import Layout
+from discovery.cli.setup.local import LocalDaemon, set_options
 from discovery.client.http import Client, path, with_query
 from discovery.conditions import Condition
 from discovery.config.loader import load
+from discovery.config.schema import Containers
 from discovery.containers.model import overlay_files
-from discovery.containers.model.overlay_files import Membership, Report
+from discovery.containers.model.overlay_files import Report
+from discovery.containers.model.selection import Sources
+from discovery.explain.obstacles import Fleet
+from discovery.naming import environments
 from discovery.network.kernel import control
 from discovery.network.model import plan
 from discovery.reserved_keys import overlay_blocks
-from discovery.system import user_files
+from discovery.reserved_keys.overlay_blocks import OverlayHosts
 from discovery.system.state_file import StateFile
 
 _WITHOUT_NETWORK: Final = """\
 This host registers its containers without the container network. A caller that keeps the address of a removed container
 can therefore reach another one."""
+_ADDRESSES_OFF: Final = (
+    "Service addresses are off. To turn them on, run `discovery settings --service-addresses` on a node."
+)
 
 
 @dataclass(frozen=True)
@@ -70,14 +70,11 @@ def unmet_need(engines: Sequence[str], address: str) -> str:
         return "a local engine that runs as root"
     if not plan.is_routable(address):
         return f"an IPv4 address that other hosts reach, not {address}"
-    return ""
+    return "nftables and iproute2" if control.missing_program() else ""
 
 
-def check(wanted: OverlayOptions, address: str, has_engines: bool, is_new_host: bool = False) -> None:
+def check(wanted: OverlayOptions, address: str, is_new_host: bool = False) -> None:
     """Check that a host with this address can have the overlay, and change nothing."""
-    if not has_engines:
-        hint = "repeat its `init` or `join` command with --container-network"
-        raise SetupError("this host does not register containers", hint)
     preflight.require_root("the container network")
     if missing := control.missing_program():
         raise _error(missing)
@@ -87,11 +84,38 @@ def check(wanted: OverlayOptions, address: str, has_engines: bool, is_new_host: 
 
 def check_bridges(client: Client, name: str, cidr: str) -> None:
     """Check that a range overlaps no member's container bridge, unless the host ``name`` already has a block."""
-    response = client.get(with_query(path("overlay"), {"range": cidr}))
-    cluster = msgspec.convert(output.require_success(response).json(), overlay_blocks.OverlayHosts)
+    cluster = _read_overlay(client, cidr)
     has_block = any(host.name == name for host in cluster.hosts)
     if cluster.overlaps and not has_block:
         raise SetupError(overlay_blocks.describe_overlaps(cidr, cluster.overlaps), overlay_blocks.OVERLAP_REMEDY)
+
+
+def check_rules(rules: Sequence[str], environment: str, previous: str = "") -> None:
+    """Raise SetupError if an edge's token has rules for containers, but none that fits the host's environment.
+
+    Args:
+        previous: the environment that the host leaves.
+    """
+    patterns = [rule.removeprefix(acl.CONTAINERS_PREFIX) for rule in host_tokens.container_rules(rules)]
+    if not patterns or any(_fits(pattern, environment, previous) for pattern in patterns):
+        return
+    namespaces = ",".join(pattern.split(environments.SEPARATOR, 1)[-1] for pattern in patterns)
+    command = f"discovery tokens join --edge --containers --namespace '{namespaces}'"
+    needed = f"this host would leave the environment {previous}"
+    if environment:
+        command += f" --environment {environment}"
+        needed = f"the namespaces of {environment} start with {environments.namespace_in(environment, '')}"
+    addition = "" if environment else " with --no-environment"
+    message = f"the token of this edge allows containers only in {', '.join(patterns)}, but {needed}"
+    raise SetupError(message, f"run `{command}` on a node, and the printed command here{addition}")
+
+
+def _fits(pattern: str, environment: str, previous: str) -> bool:
+    if not environment:
+        return not previous or not pattern.startswith(environments.namespace_in(previous, ""))
+    prefix = environments.namespace_in(environment, "")
+    covers_all = pattern.endswith("*") and prefix.startswith(pattern.removesuffix("*"))
+    return covers_all or pattern.startswith(prefix)
 
 
 def configure(layout: Layout, wanted: OverlayOptions) -> None:
@@ -102,17 +126,7 @@ def configure(layout: Layout, wanted: OverlayOptions) -> None:
         values["private_projects"] = True
     if wanted.environment is not None:
         values["environment"] = wanted.environment
-    changes = {key: value for key, value in values.items() if value != getattr(current, key)}
-
-    text = user_files.read_text(layout.config)
-    try:
-        for key, value in changes.items():
-            text = toml_edit.put(text, "containers", key, value)
-    except ValueError as error:
-        raise SetupError(f"{layout.config}: {error}", "add that line yourself, then run this command again") from error
-    if changes.get("private_projects"):
-        layout.adoption_marker.touch()
-    rewrite(layout.config, text)
+    set_options(layout, {f"containers.{key}": value for key, value in values.items() if value != getattr(current, key)})
 
 
 def approve(
@@ -129,66 +143,62 @@ def approve(
     current = load(daemon.layout.config, {}, {}).containers  # it has what the user has already confirmed
     environment = current.environment if wanted.environment is None else wanted.environment
     all_engines = tuple(dict.fromkeys([*current.engines, *engines]))
-    cidr = _choose_range(daemon, wanted.range)
-    wanted = dataclasses.replace(wanted, range=cidr, allows_public=wanted.allows_public or current.overlay_public)
-    check(wanted, daemon.address(), bool(all_engines))
+    containers.require_engines(all_engines)
     with daemon.client() as client:
+        cluster = _read_overlay(client)
+        if wanted.range and cluster.range and wanted.range != cluster.range:
+            hint = "omit the range. To change it, first run `discovery overlay remove` on every host"
+            raise SetupError(f"the cluster's overlay has the range {cluster.range}, not {wanted.range}", hint)
+        cidr = wanted.range or cluster.range or current.overlay or overlay_blocks.DEFAULT_RANGE
+        wanted = dataclasses.replace(wanted, range=cidr, allows_public=wanted.allows_public or current.overlay_public)
+        check(wanted, daemon.address())
         check_bridges(client, daemon.config.id, cidr)
 
     if rules is None:
         rules = daemon.read("whoami").get("allow", ())
-    container_network.check_rules(rules, environment, current.environment)
+    check_rules(rules, environment, current.environment)
     changed = msgspec.structs.replace(current, engines=all_engines, private_projects=True, environment=environment)
-    container_network.confirm(daemon, current, changed, wanted.is_confirmed)
+    if lines := _effects(daemon, current, changed, cluster):
+        preflight.confirm(lines, "change the container network", wanted.is_confirmed)
     return wanted
 
 
-def stage(daemon: LocalDaemon, wanted: OverlayOptions) -> None:
-    """Write options that :func:`approve` has returned, and note whether the daemon must get new processes."""
-    layout = daemon.layout
-    was_pending = layout.overlay_marker.exists()
-    layout.overlay_marker.touch()
-    configure(layout, wanted)
-    is_in_effect = load(layout.config, {}, {}).containers == daemon.config.containers
-    if is_in_effect and not was_pending and overlay_runner.directory_of(layout).exists():
-        layout.overlay_marker.unlink()
+def _read_overlay(client: Client, cidr: str | None = None) -> OverlayHosts:
+    response = client.get(with_query(path("overlay"), {"range": cidr}))
+    return msgspec.convert(output.require_success(response).json(), OverlayHosts)
+
+
+def _effects(daemon: LocalDaemon, current: Containers, changed: Containers, cluster: OverlayHosts) -> list[str]:
+    """Return what a change of the settings does to the running containers."""
+    before, after = Sources.of(current), Sources.of(changed)
+    if before == after:
+        return []
+    running = []
+    for url in changed.engines:
+        running += engine_survey.running(url, reads_variables=before.registrator)
+    lines = adoption.effects(running, before, after, cluster.openings)
+    has_only_tracked = current.engines and not current.private_projects
+    if has_only_tracked and running and daemon.read("settings").get("service_addresses"):
+        others = Fleet(agent for agent in daemon.agents() if agent["name"] != daemon.config.id)
+        lines += adoption.of_service_addresses(others.only_tracking())
+    return lines
 
 
 def add(daemon: LocalDaemon, wanted: OverlayOptions, progress: Progress) -> LocalDaemon:
     """Give the overlay to a daemon that is ready, wait until it works, and return the daemon."""
     layout = daemon.layout
-    stage(daemon, approve(daemon, wanted))
-    container_network.finish(daemon)
+    configure(layout, approve(daemon, wanted))
+    if not overlay_runner.directory_of(layout).exists():  # the daemon has not read an edit of its file
+        layout.restart_marker.touch()
 
     runner = runners.installed(layout, daemon.is_edge)
     progress.label = "starting the container network"
     containers.share_sockets(layout, runner)
-    overlay_runner.restart(layout, isinstance(runner, runners.Systemd))
-    daemon = apply_settings(daemon, runner)
+    overlay_runner.restart(layout, runner)
+    daemon = daemon.updated()
     daemon.wait_until_ready()
     _wait_for_tunnel(daemon)
     return daemon
-
-
-def apply_settings(daemon: LocalDaemon, runner: runners.Runner) -> LocalDaemon:
-    """Put the pending changes in effect, and return the daemon."""
-    layout = daemon.layout
-    if layout.restart_marker.exists():  # a process keeps the groups of its start
-        daemon = daemon.restarted(runner)
-    elif layout.overlay_marker.exists():
-        daemon = daemon.reconfigured(runner)
-    layout.restart_marker.unlink(missing_ok=True)
-    layout.overlay_marker.unlink(missing_ok=True)
-    return daemon
-
-
-def _choose_range(daemon: LocalDaemon, given: str) -> str:
-    with daemon.client() as client:
-        in_use = join_tokens.overlay_range(client)
-    if given and in_use and given != in_use:
-        hint = "omit the range. To change it, first run `discovery overlay remove` on every host"
-        raise SetupError(f"the cluster's overlay has the range {in_use}, not {given}", hint)
-    return given or in_use or daemon.config.containers.overlay or overlay_blocks.DEFAULT_RANGE
 
 
 def _wait_for_tunnel(daemon: LocalDaemon) -> None:
@@ -217,14 +227,27 @@ def summary(daemon: LocalDaemon) -> str:
         need = unmet_need(settings.engines, daemon.address())
         remedy = f"The network needs {need}." if need else "To add the network, run `discovery overlay add`."
         return f"{_WITHOUT_NETWORK} {remedy}"
-    own = StateFile(overlay_runner.directory_of(daemon.layout) / overlay_files.MEMBERSHIP, Membership()).value.own
+    hosts = msgspec.convert(daemon.read("overlay"), OverlayHosts).hosts
+    own = next((host for host in hosts if host.name == daemon.config.id), None)
     if own is None:
         return ""
     tunnel = f"The tunnel uses UDP port {plan.PORT}, and is not encrypted."
     if not plan.may_tunnel(own.address, settings.overlay_public):
         tunnel = "The tunnel to other hosts stays closed, because this host has a public address."
-    lines = [f"Registered containers get cluster addresses in {own.block}. {tunnel}"]
-    lines += container_network.summary(daemon)
+    lines = [
+        f"Registered containers get cluster addresses in {own.block}. {tunnel}",
+        "Compose projects are private: others reach only their labeled ports and those published beyond loopback.",
+    ]
+    others = {host.environment for host in hosts if host != own}
+    if settings.environment:
+        lines.append(f"This host is in the environment {settings.environment}, and reaches no container outside it.")
+    elif others and "" not in others:
+        output.warn(
+            f"this host has no environment, so it reaches no container of {' or '.join(sorted(others))}; "
+            "to give it one, run `discovery overlay add --environment NAME`"
+        )
+    if not daemon.read("settings").get("service_addresses"):
+        lines.append(_ADDRESSES_OFF)
     if not overlay_runner.DROP_IN.exists():
-        lines.append("\nAfter a reboot, start the daemon, and then the network with `discovery overlay add`.")
+        lines.append("\nWithout --systemd, nothing restarts the network. After a reboot, run `discovery overlay add`.")
     return "\n".join(lines)

@@ -21,7 +21,6 @@ from discovery.cli.setup.layout import Layout
 from discovery.cli.setup.local import LocalDaemon
 from discovery.client.http import Unreachable, path
 from discovery.client.problem import format_problem
-from discovery.config.schema import Config
 from discovery.containers.model.overlay_files import REPORT
 from discovery.errors import RegistryError
 from discovery.network.kernel import control
@@ -31,15 +30,18 @@ DRAIN_S_MAX: Final = 30
 _FAILURES: Final = (SetupError, RegistryError, Unreachable, user_files.InvalidFile, OSError)
 
 
-def remove(layout: Layout, timeout_s: float, progress: Progress) -> Config:
-    """Remove the overlay, and return the host's configuration. Only ``layout.config_dir`` is used."""
+def remove(layout: Layout, timeout_s: float, progress: Progress) -> LocalDaemon:
+    """Remove the overlay, and return the daemon. Only ``layout.config_dir`` is used."""
     preflight.require_root("the overlay")
     try:
         daemon = _withdraw_addresses(steps.local_daemon(layout, timeout_s), progress)
     except _FAILURES as error:
         if not layout.config.exists():  # the directory may be mistyped
             raise
-        _close_without_daemon(_with_data_dir(layout))
+        layout = _with_data_dir(layout)
+        _close(layout)  # nothing renews the containers' leases then, so their cluster addresses leave DNS
+        with contextlib.suppress(OSError):  # a later process must not take those addresses for installed
+            (overlay_runner.directory_of(layout) / REPORT).unlink()
         cause = error.detail if isinstance(error, RegistryError) else error
         hint = (
             "fix the cause, then run this command again, so that the containers return to DNS "
@@ -53,29 +55,30 @@ def remove(layout: Layout, timeout_s: float, progress: Progress) -> Config:
     shutil.rmtree(overlay_runner.directory_of(daemon.layout), ignore_errors=True)
     if failure:
         hint = "unless this host has left the cluster, run this command again when the daemon reaches a quorum"
+        if not runners.running_pid(daemon.layout):
+            failure = "the daemon does not run"
+            hint = f"start it with `{dict(daemon.runner.instructions())['start']}`, then run this command again"
         message = "removed the overlay from this host, but could not tell the cluster, which still lists the host"
         raise SetupError(f"{message}. The request to release its block failed: {failure}", hint)
-    return daemon.config
+    return daemon
 
 
 def _withdraw_addresses(daemon: LocalDaemon, progress: Progress) -> LocalDaemon:
     """Make the daemon register its containers without cluster addresses, and wait for cached answers to expire."""
     layout = daemon.layout
-    if daemon.config.containers.overlay:
-        layout.overlay_marker.touch()
-        overlay.configure(layout, overlay.OverlayOptions())
-    if not (layout.overlay_marker.exists() or runners.OVERLAY_ENGINE_DROP_IN.exists()):
+    overlay.configure(layout, overlay.OverlayOptions())
+    is_pending = layout.restart_marker.exists() or runners.OVERLAY_ENGINE_DROP_IN.exists()
+    if not (is_pending and daemon.config.containers.engines):
         return daemon
     overlay_runner.uninstall(layout)  # the daemon's tracker needs its port. The rules stay
     containers.share_sockets(layout, daemon.runner)
     if runners.running_pid(layout):
-        progress.label = f"reconfiguring {daemon.config.id}"
-        daemon = overlay.apply_settings(daemon, daemon.runner)
+        progress.label = f"restarting {daemon.config.id}"
+        daemon = daemon.restarted()
         progress.label = "waiting for cached answers to expire"
         daemon.wait(lambda: containers.has_tracker_started(daemon), DRAIN_S_MAX)
         time.sleep(min(daemon.config.dns.ttl + 1, DRAIN_S_MAX))
     layout.restart_marker.unlink(missing_ok=True)
-    layout.overlay_marker.unlink(missing_ok=True)
     return daemon
 
 
@@ -94,13 +97,6 @@ def _close(layout: Layout) -> None:
         overlay_runner.uninstall(layout)
     finally:
         control.remove()
-
-
-def _close_without_daemon(layout: Layout) -> None:
-    """Close the tunnel. Nothing renews the containers' leases then, so their cluster addresses leave DNS."""
-    _close(layout)
-    with contextlib.suppress(OSError):  # a later process must not take those addresses for installed
-        (overlay_runner.directory_of(layout) / REPORT).unlink()
 
 
 def _with_data_dir(layout: Layout) -> Layout:

@@ -1,17 +1,16 @@
-"""Start and stop the overlay process, in the same way as the daemon: as a systemd unit, or detached."""
+"""Start and stop the container process, in the same way as the daemon: as a systemd unit, or detached."""
 
 from __future__ import annotations
 
-import contextlib
 import os
 import signal
 from pathlib import Path
 from typing import Final
 
 from discovery.cli.common import output
-from discovery.cli.setup import runners
-from discovery.cli.setup.layout import PUBLIC, Layout, make_way, write
-from discovery.cli.setup.runners import quote, run_command
+from discovery.cli.setup import programs, runners
+from discovery.cli.setup.layout import PUBLIC, Layout, delete, make_way, write, write_setting
+from discovery.cli.setup.runners import quote
 from discovery.containers import lock
 from discovery.containers.model import overlay_files
 
@@ -31,24 +30,25 @@ def directory_of(layout: Layout) -> Path:
 
 
 def command(config: Path) -> list[str]:
-    """Return the command line of the overlay process."""
+    """Return the command line of the container process."""
     return [*runners.program(), "overlay", "run", "--config", str(config)]
 
 
-def restart(layout: Layout, systemd: bool) -> None:
-    """Start a new overlay process in place of any that runs. Calls continue meanwhile."""
+def restart(layout: Layout, runner: runners.Runner) -> None:
+    """Start a new container process in place of any that runs. Calls continue meanwhile."""
+    systemd = isinstance(runner, runners.Systemd)
     directory = directory_of(layout)
     owner = layout.data_dir.stat()
     directory.mkdir(0o700, exist_ok=True)
     os.chown(directory, owner.st_uid, owner.st_gid, follow_symlinks=False)
     if systemd:
         _write_unit(layout)
-        run_command("systemctl", "stop", UNIT.name)
+        programs.systemctl("stop", UNIT.name)
     if pid := lock.holder(directory):
         runners.terminate(pid)
     if systemd:
-        run_command("systemctl", "reenable", UNIT.name)
-        run_command("systemctl", "start", UNIT.name)
+        programs.systemctl("reenable", UNIT.name)
+        programs.systemctl("start", UNIT.name)
     else:
         runners.spawn(command(layout.config), layout.log)
 
@@ -69,33 +69,31 @@ def _write_unit(layout: Layout) -> None:
         f"BindPaths={quote(str(directory_of(layout)))}",
         f"InaccessiblePaths={quote(f'-{layout.edge_token}')} -/run/discovery",
     ]
-    DROP_IN.parent.mkdir(exist_ok=True)
-    write(DROP_IN, "".join(f"{line}\n" for line in lines), PUBLIC)
-    run_command("systemctl", "daemon-reload")
+    write_setting(DROP_IN, "".join(f"{line}\n" for line in lines))
+    programs.systemctl("daemon-reload")
 
 
 def uninstall(layout: Layout) -> None:
-    """Stop the overlay process, and remove its unit."""
+    """Stop the container process, and remove its unit."""
     if DROP_IN.exists():
-        run_command("systemctl", "disable", "--now", UNIT.name)
+        programs.systemctl("disable", "--now", UNIT.name)
         UNIT.unlink(missing_ok=True)
-        DROP_IN.unlink()
-        with contextlib.suppress(OSError):  # it has other drop-ins
-            DROP_IN.parent.rmdir()
-        run_command("systemctl", "daemon-reload")
+        delete(DROP_IN)
+        programs.systemctl("daemon-reload")
     if pid := lock.holder(directory_of(layout)):
         runners.terminate(pid)
 
 
 def upgrade(data_dir: Path) -> None:
-    """Make a running overlay process switch to the installed version. Raises OSError or SetupError."""
+    """Make a running container process switch to the installed version. Raises OSError or SetupError."""
     directory = data_dir / overlay_files.DIRECTORY
     if os.geteuid() == 0 and _has_units_of_previous_release(directory):
         # With only Podman, the old drop-in has an empty list, which would erase the group of the new one.
         write(DROP_IN, DROP_IN.read_text("utf-8").replace("SupplementaryGroups=\n", ""), PUBLIC)
         has_podman = runners.PODMAN_DROP_IN.exists() and runners.PODMAN_SOCKET.exists()
         runners.share_with_unit([runners.PODMAN_SOCKET] if has_podman else [], has_network=True)
-        run_command("systemctl", "try-restart", UNIT.name)  # a process keeps the groups of its start
+        programs.systemctl("try-restart", UNIT.name)  # a process keeps the groups of its start
+        Layout(Path(), data_dir).restart_marker.touch()
         output.note(_KEEPS_SOCKET)
     elif pid := lock.holder(directory):
         os.kill(pid, signal.SIGHUP)

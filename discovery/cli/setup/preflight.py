@@ -86,15 +86,10 @@ def check_ports(host: Host, is_edge: bool) -> None:
     _bind(listeners)
 
 
-def check_free(address: str, http_port: int, dns_port: int, raft_port: int) -> None:
-    """Check that a node can bind its ports on another address."""
-    streams = [("", address, port, socket.SOCK_STREAM) for port in (http_port, dns_port, raft_port)]
+def check_free(address: str, dns_port: int, *tcp_ports: int) -> None:
+    """Check that the daemon can bind these ports on another address."""
+    streams = [("", address, port, socket.SOCK_STREAM) for port in (*tcp_ports, dns_port)]
     _bind([*streams, ("", address, dns_port, socket.SOCK_DGRAM)])
-
-
-def check_dns_port(address: str, port: int) -> None:
-    """Check that the daemon can serve DNS on another address."""
-    _bind([("", address, port, kind) for kind in (socket.SOCK_STREAM, socket.SOCK_DGRAM)])
 
 
 def _bind(listeners: Sequence[tuple[str, str, int, socket.SocketKind]]) -> None:

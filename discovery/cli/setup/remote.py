@@ -138,8 +138,8 @@ def _decoding(response: Response) -> Iterator[Any]:
     """Yield the JSON of a response. Raises SetupError if the block finds it malformed."""
     try:
         yield response.json()
-    except (ValueError, KeyError, TypeError) as error:
-        raise SetupError(f"cannot decode the response of {response.server}") from error
+    except (ValueError, KeyError, TypeError, msgspec.MsgspecError) as error:
+        raise SetupError(f"cannot decode the response of {response.server}: {error}") from error
 
 
 class Remote:
@@ -167,11 +167,8 @@ class Remote:
         return self._enroll({"id": id} if own_token is None else {"id": id, "token": own_token})
 
     def _enroll(self, body: Mapping[str, str]) -> Cluster:
-        response = self._post(self._token.role, body)
-        try:
-            return msgspec.json.decode(response.body, type=Cluster)
-        except msgspec.MsgspecError as error:
-            raise SetupError(f"cannot decode the response of {response.server}: {error}") from error
+        with _decoding(self._post(self._token.role, body)) as cluster:
+            return msgspec.convert(cluster, Cluster)
 
     def add_member(self, id: str, raft: str, url: str) -> str:
         """Add a running node as a learner unless it is a member, and return its role."""
@@ -180,9 +177,8 @@ class Remote:
 
     def describe(self) -> tuple[trust.Bundle, list[str]]:
         """Return the cluster's CAs and the URLs of its members. This needs a valid token, but no particular rule."""
-        cluster = self._send("GET", f"{API}cluster")
         published = self._send("GET", trust.PATH)
-        with _decoding(cluster) as body:
+        with _decoding(self._send("GET", f"{API}cluster")) as body:
             members = server_list.entries_of_json(body["members"])
             return trust.read_bundle({"trusted": self._ca, **published.json()}), members  # the field is optional
 

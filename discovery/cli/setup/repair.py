@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
@@ -18,12 +18,12 @@ from discovery.access import trust
 from discovery.access.join_token import JoinToken
 from discovery.cli.common import output
 from discovery.cli.common.progress import Progress
-from discovery.cli.setup import remote, runners, toml_edit
+from discovery.cli.setup import remote
 from discovery.cli.setup.configuration import Cluster
 from discovery.cli.setup.errors import Refused, SetupError
 from discovery.cli.setup.join_tokens import CONTAINERS_HINT
 from discovery.cli.setup.layout import PRIVATE, PUBLIC, Layout, rewrite
-from discovery.cli.setup.local import PROBE_TIMEOUT_S, LocalDaemon
+from discovery.cli.setup.local import PROBE_TIMEOUT_S, LocalDaemon, set_options
 from discovery.client import known_cluster
 from discovery.client.http import Client, Unreachable
 from discovery.config import cluster_secret
@@ -57,11 +57,10 @@ def repair_edge(daemon: LocalDaemon, token: JoinToken, ca: str, progress: Progre
         return daemon
     rewrite(daemon.token_file, cluster.token + "\n")
     follow = remote.to_follow(token, server, cluster)
-    layout = daemon.layout
     if not follow or any(url in follow or _is_ready(url, ca) for url in daemon.config.edge.follow):
         return daemon
-    _set_follow(layout.config, follow)
-    return daemon.restarted(runners.installed(layout, is_edge=True))
+    set_options(daemon.layout, {"edge.follow": follow[: limits.EDGE_NODES_MAX]})
+    return daemon.restarted()
 
 
 def _check_would_follow(daemon: LocalDaemon, nodes: remote.Remote) -> None:
@@ -133,15 +132,6 @@ def _is_ready(url: str, ca: str) -> bool:
     return False
 
 
-def _set_follow(file: Path, urls: Sequence[str]) -> None:
-    """Replace the URLs in ``edge.follow``, and keep the rest of the file as it is."""
-    try:
-        rewrite(file, toml_edit.put(user_files.read_text(file), "edge", "follow", list(urls[: limits.EDGE_NODES_MAX])))
-    except ValueError as error:
-        hint = f"set it to {list(urls)}, and run this command again"
-        raise SetupError(f"cannot change edge.follow in {file}", hint) from error
-
-
 def recognize_cluster(daemon: LocalDaemon, token: JoinToken) -> str | None:
     """Return the CA that a token pins, if that cluster has or once had this node's CA. No secret is sent."""
     pinned, server = remote.fetch_pinned_ca(token)
@@ -173,9 +163,7 @@ def repair_node(daemon: LocalDaemon, nodes: remote.Remote) -> LocalDaemon:
     known_cluster.update(
         layout.client_ca, [member.http for member in cluster.members], trust.Bundle(cluster.ca, cluster.former)
     )
-    daemon = daemon.restarted(runners.installed(layout, is_edge=False))
-    layout.restart_marker.unlink()
-    return daemon
+    return daemon.restarted()
 
 
 def _secret_writes(config: Config, cluster: Cluster) -> Iterator[tuple[str, bytes]]:

@@ -17,15 +17,14 @@ import sys
 import sysconfig
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Final, Protocol
+from typing import Final
 
 import discovery
+from discovery.cli.setup import programs
 from discovery.cli.setup.errors import SetupError
-from discovery.cli.setup.layout import PRIVATE, PUBLIC, SYSTEM_DATA_DIR, Layout, make_way, write
+from discovery.cli.setup.layout import PRIVATE, PUBLIC, SYSTEM_DATA_DIR, Layout, delete, make_way, write, write_setting
 from discovery.client import known_cluster
-from discovery.config.loader import load
 from discovery.errors import NotFound
-from discovery.node import client_files
 from discovery.supervisor import upgrade_status
 from discovery.system import atomic_file, syscalls
 from discovery.text import printable
@@ -69,34 +68,6 @@ After={UNIT.name}
 """
 
 
-class Runner(Protocol):
-    """A way to run the daemon."""
-
-    def start(self) -> None:
-        """Start the daemon unless it is running. Do not wait until it is ready."""
-
-    def restart(self) -> None:
-        """Stop the daemon gracefully if it is running, and start it. Do not wait until it is ready."""
-
-    def share_sockets(self, sockets: Sequence[Path], *, has_network: bool) -> bool:
-        """Let the container process use the sockets of engines. Return whether the daemon must restart."""
-
-    def check(self) -> None:
-        """Raise SetupError if the daemon has exited."""
-
-    def failure(self, message: str) -> SetupError:
-        """Return an error that quotes the log, or says where it is."""
-
-    def undo(self) -> None:
-        """Stop the daemon that :meth:`start` started."""
-
-    def log_hint(self) -> str:
-        """Return the command that shows the log."""
-
-    def instructions(self) -> list[tuple[str, str]]:
-        """Return the commands that operate the daemon, with their labels."""
-
-
 def program() -> list[str]:
     """Return the command that runs this installation, whatever is in PATH."""
     script = Path(sysconfig.get_path("scripts"), "discovery")
@@ -126,6 +97,7 @@ class Detached:
         self._process: subprocess.Popen[bytes] | None = None
 
     def start(self) -> None:
+        """Start the daemon unless it is running. Do not wait until it is ready."""
         layout = self._layout
         if running_pid(layout):
             return
@@ -134,14 +106,13 @@ class Detached:
         self._process = spawn(self._command, layout.log)
 
     def restart(self) -> None:
+        """Stop the daemon gracefully if it is running, and start it. Do not wait until it is ready."""
         if pid := running_pid(self._layout):
             terminate(pid)
         self.start()
 
-    def share_sockets(self, sockets: Sequence[Path], *, has_network: bool) -> bool:
-        return False  # the daemon runs as the user who has just used them
-
     def check(self) -> None:
+        """Raise SetupError if the daemon has exited."""
         if self._process is not None and self._process.poll() is not None:
             raise self.failure(f"the daemon exited with code {self._process.returncode}")
 
@@ -153,6 +124,7 @@ class Detached:
         return SetupError(message, "fix the cause, then run this command again")
 
     def undo(self) -> None:
+        """Stop the daemon that :meth:`start` started."""
         if self._process is not None:
             self._process.terminate()
             with contextlib.suppress(subprocess.TimeoutExpired):
@@ -164,6 +136,7 @@ class Detached:
         return f"tail {shlex.quote(str(self._layout.log))}"
 
     def instructions(self) -> list[tuple[str, str]]:
+        """Return the commands that operate the daemon, with their labels."""
         pid = self._process.pid if self._process else running_pid(self._layout)
         start = f"setsid {shlex.join(self._command)} </dev/null >>{shlex.quote(str(self._layout.log))} 2>&1 &"
         return [("log", str(self._layout.log)), ("stop", f"kill {pid}"), ("start", start)]
@@ -199,7 +172,7 @@ def _wait_for_exit(pid: int) -> None:
 
 
 class Systemd:
-    """A daemon that runs as ``discovery.service`` under its own user."""
+    """A daemon that runs as ``discovery.service`` under its own user. It has the methods of :class:`Detached`."""
 
     def __init__(self, layout: Layout, is_edge: bool) -> None:
         self._layout = layout
@@ -211,11 +184,13 @@ class Systemd:
 
     def start(self) -> None:
         layout = self._layout
-        active = _systemctl("show", "--value", "--property=ActiveState") in ("active", "activating", "reloading")
-        if active and str(layout.config) not in _systemctl("show", "--value", "--property=ExecStart"):
+        active = _property("ActiveState") in ("active", "activating", "reloading")
+        if active and str(layout.config) not in _property("ExecStart"):
             raise SetupError(f"{UNIT.name} is running with another configuration", "stop it first")
         if active and running_pid(layout):
-            _share_ca_file(layout.client_ca, is_running=True)
+            if not DROP_IN.exists():  # a running unit keeps the mounts of its start
+                layout.restart_marker.touch()
+            _share_ca_file(layout.client_ca)
             return
         if active:  # it may be failing over and over, or be the unit of another role
             _systemctl("stop")
@@ -224,7 +199,7 @@ class Systemd:
         self._give_files_to(_service_user())
         self._write_unit()
         self._installed = True
-        _share_ca_file(layout.client_ca, is_running=False)
+        _share_ca_file(layout.client_ca)
         _systemctl("reenable")  # an earlier link may lead to a unit that was set aside
         with contextlib.suppress(SetupError):  # fails if the unit is not loaded
             _systemctl("reset-failed")  # resets NRestarts
@@ -236,7 +211,7 @@ class Systemd:
         if PACKAGED_UNIT.exists():
             self._previous_unit = make_way(UNIT)
             lines = re.findall(r"(?m)^(?:ExecStart|ExecReload|ReadWritePaths)=.*\n", text)
-            _write_drop_in(COMMAND_DROP_IN, "".join(["[Service]\nExecStart=\nExecReload=\n", *lines]))
+            write_setting(COMMAND_DROP_IN, "".join(["[Service]\nExecStart=\nExecReload=\n", *lines]))
         else:
             self._previous_unit = make_way(UNIT, text)
             write(UNIT, text, PUBLIC)
@@ -244,7 +219,7 @@ class Systemd:
 
     def restart(self) -> None:
         pid = running_pid(self._layout)
-        if pid and str(pid) == _systemctl("show", "--value", "--property=MainPID"):
+        if pid and str(pid) == _property("MainPID"):
             # systemd keeps the DNS ports open through a restart, but not between a stop and a start.
             _systemctl("restart", "--no-block")
             _wait_for_exit(pid)
@@ -263,11 +238,8 @@ class Systemd:
         if self._is_edge:
             os.chown(layout.edge_token, user.pw_uid, user.pw_gid)
 
-    def share_sockets(self, sockets: Sequence[Path], *, has_network: bool) -> bool:
-        return share_with_unit(sockets, has_network=has_network)
-
     def check(self) -> None:
-        if self._installed and _systemctl("show", "--value", "--property=NRestarts") not in ("", "0"):
+        if self._installed and _property("NRestarts") not in ("", "0"):
             raise self.failure("the daemon exited after its start")
 
     def failure(self, message: str) -> SetupError:
@@ -277,16 +249,14 @@ class Systemd:
         for drop_in in self._missing_drop_ins:
             drop_in.unlink(missing_ok=True)
         if self._installed:
-            with contextlib.suppress(SetupError):
-                _systemctl("disable", "--now")
+            programs.succeeds("systemctl", "disable", "--now", UNIT.name, timeout_s=programs.SYSTEMCTL_TIMEOUT_S)
             if self._previous_unit:
                 self._previous_unit.replace(UNIT)
             else:
                 UNIT.unlink(missing_ok=True)
             DROP_IN.unlink(missing_ok=True)
             shutil.rmtree(self._layout.config_dir / MANAGED_DIR, ignore_errors=True)
-            with contextlib.suppress(SetupError):
-                run_command("systemctl", "daemon-reload")
+            programs.succeeds("systemctl", "daemon-reload")
 
     def log_hint(self) -> str:
         return "journalctl -u discovery"
@@ -295,7 +265,10 @@ class Systemd:
         return [("log", self.log_hint()), ("stop", "systemctl stop discovery"), ("start", "systemctl start discovery")]
 
 
-def _share_ca_file(ca_file: Path, is_running: bool) -> None:
+Runner = Detached | Systemd
+
+
+def _share_ca_file(ca_file: Path) -> None:
     """Let the unit update the clients' CA file and their list of members, but nothing else in ``/etc``. Reload systemd.
 
     The two files move to a directory that the daemon owns, and a relative link takes the place of the CA file.
@@ -315,18 +288,8 @@ def _share_ca_file(ca_file: Path, is_running: bool) -> None:
         link.unlink(missing_ok=True)
         link.symlink_to(shared.relative_to(ca_file.parent))
         link.replace(ca_file)
-    _write_drop_in(DROP_IN, f"[Service]\nReadWritePaths={quote(f'-{directory}')}\n")
-    run_command("systemctl", "daemon-reload")
-    if is_running and not _can_write(_systemctl("show", "--value", "--property=MainPID"), directory):
-        try:
-            run_command("systemctl", "bind", UNIT.name, str(directory))  # a running unit keeps the mounts of its start
-        except SetupError as error:
-            raise SetupError(str(error), "run `systemctl restart discovery`, which has the same effect") from error
-
-
-def enable_podman_socket() -> None:
-    """Make systemd serve Podman's API, now and after a reboot."""
-    run_command("systemctl", "enable", "--now", "podman.socket")
+    write_setting(DROP_IN, f"[Service]\nReadWritePaths={quote(f'-{directory}')}\n")
+    programs.systemctl("daemon-reload")
 
 
 def share_with_unit(sockets: Sequence[Path], *, has_network: bool) -> bool:
@@ -340,27 +303,20 @@ def share_with_unit(sockets: Sequence[Path], *, has_network: bool) -> bool:
     access = _FOR_TRACKER + "".join(f"SupplementaryGroups={name}\n" for name in sorted(groups))
     text = _FOR_CONTAINERS + _FOR_DNS
     if has_network:
-        _write_drop_in(OVERLAY_ENGINE_DROP_IN, _FOR_CONTAINERS + access)
-        _write_drop_in(ENGINE_DROP_IN, text)
+        write_setting(OVERLAY_ENGINE_DROP_IN, _FOR_CONTAINERS + access)
+        write_setting(ENGINE_DROP_IN, text)
     else:
         text += access
-        _write_drop_in(ENGINE_DROP_IN, text)
-        OVERLAY_ENGINE_DROP_IN.unlink(missing_ok=True)
-        with contextlib.suppress(OSError):  # it is missing, or has other drop-ins
-            OVERLAY_ENGINE_DROP_IN.parent.rmdir()
+        write_setting(ENGINE_DROP_IN, text)
+        delete(OVERLAY_ENGINE_DROP_IN)
     if PODMAN_SOCKET in map(Path.resolve, sockets):
-        _write_drop_in(QUADLET_DROP_IN, _FOR_QUADLETS)
-    run_command("systemctl", "daemon-reload")
+        write_setting(QUADLET_DROP_IN, _FOR_QUADLETS)
+    programs.systemctl("daemon-reload")
     return text != before
 
 
 def _read_drop_in(path: Path) -> str:
     return path.read_text("utf-8") if path.exists() else ""
-
-
-def _write_drop_in(path: Path, text: str) -> None:
-    path.parent.mkdir(parents=True, exist_ok=True)
-    write(path, text, PUBLIC)
 
 
 def _socket_group(path: Path) -> str:
@@ -384,35 +340,15 @@ def _share_podman_socket() -> None:
 
     Either keeps a group that an operator has given it. A failure must not keep Podman's socket from starting.
     """
-    run_command("systemd-sysusers", "--inline", f"g {PODMAN_GROUP} -")
+    programs.run("systemd-sysusers", "--inline", f"g {PODMAN_GROUP} -")
     groups = (0, grp.getgrnam(PODMAN_GROUP).gr_gid, _service_user().pw_gid)  # until an upgrade, the last
     paths = [str(path) for path in (PODMAN_SOCKET.parent, PODMAN_SOCKET) if path.stat().st_gid in groups]
     if not paths:
         return
     commands = (("chgrp", PODMAN_GROUP, *paths), ("chmod", "g+x", str(PODMAN_SOCKET.parent)))
-    _write_drop_in(PODMAN_DROP_IN, "[Socket]\n" + "".join(f"ExecStartPost=-{' '.join(each)}\n" for each in commands))
+    write_setting(PODMAN_DROP_IN, "[Socket]\n" + "".join(f"ExecStartPost=-{' '.join(each)}\n" for each in commands))
     for each in commands:
-        run_command(*each)
-
-
-def _can_write(pid: str, directory: Path) -> bool:
-    return not os.statvfs(f"/proc/{pid}/root{directory.resolve()}").f_flag & os.ST_RDONLY
-
-
-def complete_upgrade(supervisor: int) -> None:
-    """As root, give a unit that an earlier ``init`` or ``join`` installed what a new one has.
-
-    Raises:
-        SetupError, ConfigError, OSError: the unit keeps running as it is.
-    """
-    if os.geteuid() != 0 or not UNIT.exists() or shutil.which("systemctl") is None:
-        return
-    found = re.search(r'(?m)^ExecStart=.* --config (".*"|\S+)$', UNIT.read_text("utf-8"))
-    if found is None or f"/{UNIT.name}" not in Path(f"/proc/{supervisor}/cgroup").read_text():
-        return
-    config = Path(shlex.split(found[1])[0].replace("%%", "%").replace("$$", "$"))
-    if ca_file := client_files.find_ca_file(load(config, {}, {}), bytes(config)):
-        _share_ca_file(ca_file, is_running=True)
+        programs.run(*each)
 
 
 def installed(layout: Layout, is_edge: bool) -> Runner:
@@ -420,8 +356,8 @@ def installed(layout: Layout, is_edge: bool) -> Runner:
     with contextlib.suppress(SetupError):
         is_set_up = UNIT.exists() or COMMAND_DROP_IN.exists()
         if PACKAGED_UNIT.exists() and not is_set_up:  # by hand, or not at all
-            is_set_up = _systemctl("show", "--value", "--property=UnitFileState") == "enabled"
-        if is_set_up and str(layout.config) in _systemctl("show", "--value", "--property=ExecStart"):
+            is_set_up = _property("UnitFileState") == "enabled"
+        if is_set_up and str(layout.config) in _property("ExecStart"):
             return Systemd(layout, is_edge)
     return Detached(layout, is_edge)
 
@@ -430,8 +366,8 @@ def check_systemd(layout: Layout) -> None:
     """Check that the unit can be installed, and that it can see the program and the directories."""
     if os.geteuid() != 0:
         raise SetupError("--systemd needs root", "run this with sudo, or omit --systemd to run as this user")
-    if shutil.which("systemctl") is None:
-        raise SetupError("--systemd needs systemctl, which is not installed", "omit --systemd")
+    if not programs.succeeds("systemctl", "show", "--property=Version"):
+        raise SetupError("--systemd needs systemd, which does not run on this host", "omit --systemd")
     code = (Path(program()[0]), Path(sys.executable), Path(discovery.__file__).parent)
     for path in code:
         _check_visible(path, "install the program in /opt/discovery (docs/install.md), or omit --systemd")
@@ -483,21 +419,13 @@ def _service_user() -> pwd.struct_passwd:
     """Return the unit's user, creating it if necessary."""
     with contextlib.suppress(KeyError):
         return pwd.getpwnam(USER)
-    run_command("systemd-sysusers", "--inline", f'u {USER} - "Service discovery" {SYSTEM_DATA_DIR}')
+    programs.run("systemd-sysusers", "--inline", f'u {USER} - "Service discovery" {SYSTEM_DATA_DIR}')
     return pwd.getpwnam(USER)
 
 
 def _systemctl(*arguments: str) -> str:
-    return run_command("systemctl", *arguments, UNIT.name)
+    return programs.systemctl(*arguments, UNIT.name)
 
 
-def run_command(*arguments: str) -> str:
-    """Run a step of a setup with systemd, and return its output. Raises SetupError."""
-    try:
-        result = subprocess.run(arguments, capture_output=True, text=True, timeout=2 * STOP_TIMEOUT_S, check=False)  # noqa: S603
-    except (OSError, subprocess.TimeoutExpired) as error:
-        raise SetupError(f"cannot run {arguments[0]}: {error}") from error
-    if result.returncode:
-        message = f"`{shlex.join(arguments)}` failed: {printable(result.stderr.strip())}"
-        raise SetupError(message, "omit --systemd if this host does not run systemd")
-    return result.stdout.strip()
+def _property(name: str) -> str:
+    return _systemctl("show", "--value", f"--property={name}")

@@ -26,7 +26,6 @@ from discovery.cli.common import output
 from discovery.cli.common.progress import Progress
 from discovery.cli.setup import (
     configuration,
-    container_network,
     containers,
     overlay,
     preflight,
@@ -86,8 +85,7 @@ def init(options: Options, progress: Progress) -> LocalDaemon:
         daemon = _resume(options, is_edge=False)
         _check_repeated_init(daemon.layout, options.ca, options.restore)
         _start(daemon, progress)
-        options = _for_running_host(options, daemon)
-        daemon = _add_containers(daemon, options, progress)
+        options = _add_containers(daemon, options)
     else:
         if options.overlay and not options.overlay.range and not options.restore:  # a backup may have a range
             options = dataclasses.replace(options, overlay=dataclasses.replace(options.overlay, range=DEFAULT_RANGE))
@@ -113,9 +111,8 @@ def join(options: Options, token: JoinToken, progress: Progress) -> LocalDaemon:
     is_edge = token.role == "edge"
     if options.layout.config.exists():
         daemon, pinned = _resume_join(options, token, progress)
-        options = _for_running_host(options, daemon)
         permit = (token, pinned) if is_edge and token.containers else None
-        return _finish(_add_containers(daemon, options, progress, permit), options, progress)
+        return _finish(daemon, _add_containers(daemon, options, permit), progress)
     progress.label = "verifying the cluster"
     pinned, server = remote.fetch_pinned_ca(token)
     url = urlsplit(server)
@@ -125,7 +122,7 @@ def join(options: Options, token: JoinToken, progress: Progress) -> LocalDaemon:
     _check_host(options, host, is_edge)
     nodes = remote.Remote(token, pinned, server)
     if options.overlay:
-        container_network.check_rules(nodes.read("whoami").get("allow", ()), options.overlay.environment or "")
+        overlay.check_rules(nodes.read("whoami").get("allow", ()), options.overlay.environment or "")
     if is_edge:
         cluster = nodes.enroll_edge(host.id)
     else:
@@ -147,16 +144,6 @@ def _for_address(options: Options, address: str) -> Options:
     if options.overlay and options.overlay.is_implied and overlay.unmet_need(options.engines, address):
         return dataclasses.replace(options, overlay=None)
     return options
-
-
-def _for_running_host(options: Options, daemon: LocalDaemon) -> Options:
-    """Like :func:`_for_address`, but a host that already registers its containers keeps what it has."""
-    if not (options.overlay and options.overlay.is_implied):
-        return options
-    if daemon.config.containers.engines:
-        return dataclasses.replace(options, overlay=None)
-    daemon.wait_until_ready()  # an edge finds its address only then
-    return _for_address(options, daemon.address())
 
 
 @contextlib.contextmanager
@@ -210,35 +197,27 @@ def _resume_join(options: Options, token: JoinToken, progress: Progress) -> tupl
     return daemon, pinned
 
 
-def _add_containers(
-    daemon: LocalDaemon, options: Options, progress: Progress, permit: tuple[JoinToken, str] | None = None
-) -> LocalDaemon:
-    """Make a running daemon track the engines on the command line, and return it.
+def _add_containers(daemon: LocalDaemon, options: Options, permit: tuple[JoinToken, str] | None = None) -> Options:
+    """Write the engines and the network to a running daemon's configuration, and return the options that apply.
 
     Args:
         permit: the join token whose rules for containers an edge gets, and the CA that it pins.
     """
+    if options.engines:
+        daemon.wait_until_ready()  # an edge finds its address only then
+        options = _for_address(options, daemon.address())
     approved = None
     if options.overlay:  # before any change, because the user may decline
-        daemon.wait_until_ready()
         rules = repair.rules_of(*permit) if permit else None
         approved = overlay.approve(daemon, options.overlay, options.engines, rules)
     if permit:
         repair.permit_containers(daemon, *permit)
-    if approved:  # before the tracker starts, so that it registers nothing outside the environment
-        overlay.stage(daemon, approved)
-    if not options.engines:
-        return daemon
-    layout = daemon.layout
-    runner = runners.installed(daemon.layout, daemon.is_edge)
-    daemon.wait_until_ready()  # an edge finds its address only then
-    was_pending = layout.restart_marker.exists()
-    layout.restart_marker.touch()
-    if containers.configure(layout, options.engines, daemon.address(), runner) or was_pending:
-        progress.label = f"restarting {daemon.config.id}"
-        daemon = daemon.restarted(runner)
-    layout.restart_marker.unlink()
-    return daemon
+    if approved:  # first, so that the daemon's own unit never gets the engines
+        overlay.configure(daemon.layout, approved)
+    if options.engines:
+        runner = runners.installed(daemon.layout, daemon.is_edge)
+        containers.configure(daemon.layout, options.engines, daemon.address(), runner)
+    return options
 
 
 def _choose_host(options: Options, address: str | None) -> Host:
@@ -258,7 +237,7 @@ def _check_host(options: Options, host: Host, is_edge: bool) -> None:
     preflight.check_directories(options.layout, _restore_files(options.layout) if options.restore else ())
     preflight.check_ports(host, is_edge)
     if options.overlay:
-        overlay.check(options.overlay, host.address, bool(options.engines), is_new_host=True)
+        overlay.check(options.overlay, host.address, is_new_host=True)
 
 
 @contextlib.contextmanager
@@ -292,8 +271,7 @@ def _first_setup(
             overlay.configure(layout, dataclasses.replace(options.overlay, range=cidr))
         if options.engines:
             containers.configure(layout, options.engines, host.address, runner)
-        if options.restore is not None:  # the backup has the cluster's settings
-            layout.adoption_marker.unlink(missing_ok=True)
+        layout.restart_marker.unlink(missing_ok=True)  # the daemon has yet to start
         yield LocalDaemon(layout, load(layout.config, {}, {}), runner, options.timeout_s)
     except Exception:
         runner.undo()
@@ -441,6 +419,9 @@ def _finish(daemon: LocalDaemon, options: Options, progress: Progress) -> LocalD
         daemon.ensure_operator_token()
     if options.overlay or daemon.config.containers.overlay:
         daemon = overlay.add(daemon, options.overlay or OverlayOptions(), progress)
+    else:
+        daemon = daemon.updated()
+        daemon.wait_until_ready()
     if options.engines:
         progress.label = "waiting for the container tracker"
         containers.wait_for_tracker(daemon)

@@ -337,13 +337,6 @@ def test_work_for_an_instance_does_not_grow_with_the_hosts(monkeypatch):
     assert judged(250) == judged(10) > 0
 
 
-def test_host_of_an_earlier_release_lacks_the_overlay():
-    upgraded = {"name": "h1", "status": "alive", "network": {"has_overlay": True}}
-    earlier = {"name": "h2", "status": "alive"}
-    assert Fleet([upgraded, earlier]).lacking_overlay() == ["h2"]
-    assert Fleet([earlier]).lacking_overlay() == []
-
-
 def test_name_with_the_search_domain_of_containers_means_its_service():
     found = target.parse(
         "web.dns.discovery", namespace="shop", zone="cluster.local", namespaces=(), consul_zone="consul"

@@ -316,7 +316,7 @@ def test_unready_container_is_named_with_its_host_and_log():
     assert finding.code == "not_ready"
     assert "container web-1 on e1" in finding.message
     assert "HEALTHCHECK" in finding.remedy
-    assert "daemon's log" in finding.remedy
+    assert "journalctl -u 'discovery*'" in finding.remedy
 
 
 def test_condition_of_a_host_is_shown_if_it_can_concern_the_name():

@@ -18,8 +18,8 @@ def adopted(number, *services, **network):
     return host(number, DOCKER, container_services=services, **defaults | network)
 
 
-def service(name, project="shop", **fields):
-    return ContainerService(project, name, is_in_project=True, **fields)
+def service(name, project="shop", networks=("net",), **fields):
+    return ContainerService(project, name, is_in_project=True, networks=networks, **fields)
 
 
 async def test_opening_is_listed_under_the_names_that_the_cluster_uses(site):
@@ -255,6 +255,13 @@ async def test_unhealthy_container_gets_the_remedy_for_a_check_of_its_own_name(s
     finding = (await site.explain("web", code=1))["findings"][0]
 
     assert finding["remedy"].endswith("discovery service set default/web --publish-not-ready")
+
+
+async def test_bare_name_exists_on_the_networks_of_all_containers_of_the_service_as_in_dns(site):
+    stopped_replica = adopted(3, service("web", networks=("other",)))
+    await site.add([*HOSTS, stopped_replica], WEB, *CALLERS)
+
+    assert (await site.explain("web:80", "--from", "front.shop"))["call"]["may_call"] is True
 
 
 async def test_bare_name_stays_with_the_stopped_container_of_the_callers_host(site):

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from discovery import feature_levels
-from discovery.cli.setup import live_upgrade
+from discovery.cli.daemon.upgrade import replace_processes
 from discovery.errors import ConfigError
 from discovery.supervisor import old_daemon, upgrade_status
 from discovery.supervisor.upgrade_status import Daemon, Progress
@@ -39,7 +39,7 @@ def test_upgrade_does_not_signal_an_older_supervisor(tmp_path, monkeypatch):
     monkeypatch.setattr(os, "kill", lambda pid, number: signals.append(number))
     write_progress(tmp_path, "0.10.0")
     with pytest.raises(ConfigError):
-        live_upgrade.replace(Daemon(os.getpid(), tmp_path, 0), Progress("0.10.0"), 0.0, print)
+        replace_processes(Daemon(os.getpid(), tmp_path, 0), Progress("0.10.0"), 0.0, print)
     assert signals == []
 
 

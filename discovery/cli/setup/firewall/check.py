@@ -6,9 +6,10 @@ import os
 import socket
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from ipaddress import ip_address, ip_network
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple
 
 from discovery.cli.common import output
+from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.firewall import firewalld, nftables, traffic, ufw
 from discovery.cli.setup.firewall.traffic import Address, Subnet, Surroundings, Traffic
 from discovery.config.addresses import advertised_host, parse_ip, split_address, split_url
@@ -20,14 +21,7 @@ _HTTPS_PORT: Final = 443
 _UNIX: Final = "unix://"
 
 
-class Firewall(Protocol):
-    """The rules of an active firewall."""
-
-    def missing_commands(self, traffic: Traffic) -> list[str]:
-        """Return the shell commands that admit the traffic, or none if it passes."""
-
-
-FIREWALLS: Final[Mapping[str, Callable[[], Firewall | None]]] = {
+FIREWALLS: Final[Mapping[str, Callable[[], ufw.Ufw | firewalld.Firewalld | nftables.Nftables | None]]] = {
     "ufw": ufw.read,
     "firewalld": firewalld.read,
     "nftables": nftables.read,
@@ -77,7 +71,7 @@ def blocked(needed: Sequence[Traffic]) -> list[Blocked]:
         try:
             firewall = read()
             missing = [(each.what, firewall.missing_commands(each)) for each in needed] if firewall else []
-        except (OSError, ValueError, LookupError, TypeError) as error:  # a listing may have an unknown form
+        except (SetupError, OSError, ValueError, LookupError, TypeError) as error:  # a listing may have an unknown form
             output.warn(f"cannot check the rules of {name}: {error}; compare them with {MANUAL}")
             continue
         names = dict.fromkeys(what for what, commands in missing if commands)

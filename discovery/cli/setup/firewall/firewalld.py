@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from functools import cache
 from typing import Final
 
-from discovery.cli.setup.firewall import programs
+from discovery.cli.setup import programs
 from discovery.cli.setup.firewall.traffic import (
     DOCKER,
     PODMAN,
@@ -131,21 +131,21 @@ def _option(traffic: Traffic, protocol: str) -> str:
 
 
 def read() -> Firewalld | None:
-    """Return firewalld's state, or ``None`` if it does not run. Raises OSError."""
+    """Return firewalld's state, or ``None`` if it does not run. Raises SetupError."""
     try:
-        default_zone = programs.output_of("firewall-cmd", "--get-default-zone").strip()
+        default_zone = programs.run("firewall-cmd", "--get-default-zone")
     except programs.Failed:
         return None
 
     @cache  # each run of firewall-cmd takes a fraction of a second
     def describe(kind: str, name: str) -> Settings:
         try:
-            return parse(programs.output_of("firewall-cmd", f"--info-{kind}={name}")).get(name, {})
+            return parse(programs.run("firewall-cmd", f"--info-{kind}={name}")).get(name, {})
         except programs.Failed:  # it may exist only in the permanent configuration
             return {}
 
-    running = parse(programs.output_of("firewall-cmd", "--list-all-zones"))
-    permanent = parse(programs.output_of("firewall-cmd", "--permanent", "--list-all-zones"))
+    running = parse(programs.run("firewall-cmd", "--list-all-zones"))
+    permanent = parse(programs.run("firewall-cmd", "--permanent", "--list-all-zones"))
     return Firewalld(default_zone, running, permanent, describe)
 
 

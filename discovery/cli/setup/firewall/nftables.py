@@ -15,7 +15,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from discovery.cli.setup.firewall import nft_rules, programs
+from discovery.cli.setup import programs
+from discovery.cli.setup.firewall import nft_rules
 from discovery.cli.setup.firewall.nft_rules import Table
 from discovery.cli.setup.firewall.traffic import Traffic
 from discovery.network.kernel.rules import ALLOWED_MARK
@@ -116,7 +117,7 @@ def read() -> Nftables | None:
 
 
 def _list(*what: str) -> list[dict[str, Any]]:
-    return list(json.loads(programs.output_of("nft", "--json", "list", *what))["nftables"])
+    return list(json.loads(programs.run("nft", "--json", "list", *what))["nftables"])
 
 
 def _is_operators_filter(chain: dict[str, Any]) -> bool:

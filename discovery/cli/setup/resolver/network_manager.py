@@ -8,8 +8,9 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from discovery.cli.setup import programs
 from discovery.cli.setup.errors import SetupError
-from discovery.cli.setup.resolver import programs
+from discovery.cli.setup.resolver import bus
 from discovery.cli.setup.resolver.decision import ALL_NAMES, Connection
 
 _SERVICE: Final = "org.freedesktop.NetworkManager"
@@ -27,7 +28,7 @@ Settings = dict[str, dict[str, Any]]
 
 def source_of(link: str) -> Connection | None:
     """Return the connection that configures a link, if there is one."""
-    if not programs.is_active("NetworkManager.service"):
+    if not programs.succeeds("systemctl", "is-active", "NetworkManager.service"):
         return None
     [active] = _device(link).get("ActiveConnection")
     if active == _NO_OBJECT:
@@ -59,7 +60,7 @@ def apply(link: str, *, claims_all: bool) -> None:
     settings, version = device.call("GetAppliedConnection", "u", "0")
     if (ALL_NAMES in _domains(settings)) == claims_all:
         return
-    arguments = programs.bus_arguments(_SETTINGS_SIGNATURE, edited(settings, claims_all=claims_all))
+    arguments = bus.bus_arguments(_SETTINGS_SIGNATURE, edited(settings, claims_all=claims_all))
     try:
         device.call("Reapply", f"{_SETTINGS_SIGNATURE}tu", *arguments, str(version), _PRESERVE_EXTERNAL_IP)
     except SetupError as error:
@@ -94,10 +95,10 @@ def _value(settings: Settings, section: str, key: str) -> Any:
     return settings.get(section, {}).get(key, {}).get("data")
 
 
-def _device(link: str) -> programs.BusObject:
+def _device(link: str) -> bus.BusObject:
     [path] = _object(_ROOT, "").call("GetDeviceByIpIface", "s", link)
     return _object(path, ".Device")
 
 
-def _object(path: str, interface: str) -> programs.BusObject:
-    return programs.BusObject(_SERVICE, path, f"{_SERVICE}{interface}")
+def _object(path: str, interface: str) -> bus.BusObject:
+    return bus.BusObject(_SERVICE, path, f"{_SERVICE}{interface}")

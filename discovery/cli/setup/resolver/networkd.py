@@ -11,21 +11,22 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from discovery.cli.setup.resolver import programs
+from discovery.cli.setup import programs
+from discovery.cli.setup.resolver import bus
 from discovery.cli.setup.resolver.decision import ALL_NAMES, NetworkFile
 
 DIRECTORY: Final = Path("/etc/systemd/network")
 DROP_IN_TEXT: Final = f"[Network]\nDomains={ALL_NAMES}\n"
 _DROP_IN_NAME: Final = "discovery.conf"
 _OTHER_DIRECTORIES: Final = (Path("/run/systemd/network"), Path("/usr/lib/systemd/network"))
-_MANAGER: Final = programs.BusObject(
+_MANAGER: Final = bus.BusObject(
     "org.freedesktop.network1", "/org/freedesktop/network1", "org.freedesktop.network1.Manager"
 )
 
 
 def source_of(index: int) -> NetworkFile | None:
     """Return the file that configures a link, if there is one."""
-    if not programs.is_active("systemd-networkd.service"):
+    if not programs.succeeds("systemctl", "is-active", "systemd-networkd.service"):
         return None
     [description] = _MANAGER.call("DescribeLink", "i", str(index))
     link = json.loads(description)

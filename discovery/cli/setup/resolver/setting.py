@@ -10,11 +10,12 @@ from typing import Final
 
 from discovery.cli.common import output
 from discovery.cli.common.progress import polls
+from discovery.cli.setup import programs
 from discovery.cli.setup.engine_setting import NameServers, choose_servers
 from discovery.cli.setup.errors import SetupError
-from discovery.cli.setup.layout import PUBLIC, Layout, keep_copy, write
+from discovery.cli.setup.layout import PUBLIC, Layout, delete, keep_copy, write, write_setting
 from discovery.cli.setup.local import LocalDaemon
-from discovery.cli.setup.resolver import decision, network_manager, networkd, programs, survey
+from discovery.cli.setup.resolver import decision, network_manager, networkd, survey
 from discovery.cli.setup.resolver.decision import ALL_NAMES, COMMAND, Connection, Link, NetworkFile, Resolver, Setting
 from discovery.cli.setup.resolver.survey import DROP_IN
 from discovery.conditions import Condition
@@ -152,7 +153,7 @@ def remove() -> list[str]:
     for uuid in resolver.setting.connections:
         network_manager.save(uuid, claims_all=False)
     for file in filter(Path.exists, [*drop_ins, DROP_IN]):
-        _delete(file)
+        delete(file)
         lines.append(f"removed {file}")
 
     kept = [link.name for link in resolver.links if link.claims_all and link not in released]
@@ -188,25 +189,14 @@ def _all_or_nothing() -> Iterator[Undo]:
 
 
 def _write(file: Path, text: str, undo: Undo) -> None:
-    """Replace or create a file that the users of systemd's services can read, whatever the umask."""
-    if not file.parent.exists():
-        file.parent.mkdir(parents=True)
-        file.parent.chmod(0o755)
-        undo.append(file.parent.rmdir)
     previous = file.read_text("utf-8", "surrogateescape") if file.exists() else None
-    write(file, text, PUBLIC)
-    undo.append(file.unlink if previous is None else lambda: write(file, previous, PUBLIC))
-
-
-def _delete(file: Path) -> None:
-    file.unlink()
-    with contextlib.suppress(OSError):  # it has other files
-        file.parent.rmdir()
+    write_setting(file, text)
+    undo.append(lambda: delete(file) if previous is None else write(file, previous, PUBLIC))
 
 
 def _restart() -> None:
-    programs.run("systemctl", "reset-failed", survey.UNIT)  # the unit allows only five starts in ten seconds
-    programs.run("systemctl", "restart", survey.UNIT)
+    programs.systemctl("reset-failed", survey.UNIT)  # the unit allows only five starts in ten seconds
+    programs.systemctl("restart", survey.UNIT)
 
 
 def _are_links_claimed() -> bool:

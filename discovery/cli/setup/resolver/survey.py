@@ -7,14 +7,15 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import Final
 
-from discovery.cli.setup.resolver import decision, network_manager, networkd, programs
+from discovery.cli.setup import programs
+from discovery.cli.setup.resolver import bus, decision, network_manager, networkd
 from discovery.cli.setup.resolver.decision import Link, Resolver, Setting
 from discovery.system import host, user_files
 
 UNIT: Final = "systemd-resolved.service"
 DROP_IN: Final = Path(decision.DROP_IN)
 _SERVICE: Final = "org.freedesktop.resolve1"
-_MANAGER: Final = programs.BusObject(_SERVICE, "/org/freedesktop/resolve1", f"{_SERVICE}.Manager")
+_MANAGER: Final = bus.BusObject(_SERVICE, "/org/freedesktop/resolve1", f"{_SERVICE}.Manager")
 _GLOBAL_INDEXES: Final = (0, 1)  # a global server on loopback has the index of lo
 _DNS_SCOPE: Final = 0x1  # the link is up, and has a name server
 
@@ -27,7 +28,7 @@ def read_setting() -> Setting:
 def read() -> Resolver:
     """Return the state of the resolver. Raises SetupError or InvalidFile."""
     setting = read_setting()
-    if not programs.is_active(UNIT):
+    if not programs.succeeds("systemctl", "is-active", UNIT):
         return Resolver(setting, is_running=False)
     servers, domains = _MANAGER.get("DNSEx", "Domains")
     global_servers = tuple(
@@ -44,7 +45,7 @@ def read() -> Resolver:
 
 def _link(index: int, name: str) -> Link:
     [path] = _MANAGER.call("GetLink", "i", str(index))
-    link = programs.BusObject(_SERVICE, path, f"{_SERVICE}.Link")
+    link = bus.BusObject(_SERVICE, path, f"{_SERVICE}.Link")
     domains, scopes, is_default_route = link.get("Domains", "ScopesMask", "DefaultRoute")
     source = networkd.source_of(index) or network_manager.source_of(name)
     return Link(name, tuple(_domain(*each) for each in domains), bool(scopes & _DNS_SCOPE), is_default_route, source)

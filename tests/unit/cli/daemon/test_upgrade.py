@@ -13,8 +13,6 @@ from click.testing import CliRunner
 
 from discovery.cli.daemon.upgrade_losses import Losses
 from discovery.cli.root import group
-from discovery.cli.setup.errors import SetupError
-from discovery.cli.setup.local import LocalDaemon
 from discovery.errors import NotFound, RegistryError, Unavailable
 from discovery.supervisor import upgrade_status
 from discovery.supervisor.child import Child
@@ -125,7 +123,7 @@ def test_signal_failure_is_explained(
 
 
 def test_data_directory_without_a_node_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("discovery.cli.setup.live_upgrade.FIND_TIMEOUT_S", 0.0)
+    monkeypatch.setattr("discovery.cli.daemon.upgrade.FIND_TIMEOUT_S", 0.0)
     for content in (None, f"pid {os.getpid()}\n", "pid 0\n", ""):
         if content is not None:
             (tmp_path / "lock").write_text(content)
@@ -152,22 +150,6 @@ def test_missing_private_directory_means_that_the_supervisor_has_exited(tmp_path
 def test_missing_progress_file_is_reported(tmp_path: Path) -> None:
     with pytest.raises(Unavailable, match="cannot read the upgrade status of the supervisor"):
         upgrade_status.read(Daemon(9, tmp_path, 10))
-
-
-@pytest.mark.parametrize("is_found", [True, False], ids=["while it stops", "after it has stopped"])
-def test_setup_says_that_the_daemon_stopped_during_a_change(tmp_path, monkeypatch, is_found) -> None:
-    monkeypatch.setattr("discovery.cli.setup.live_upgrade.FIND_TIMEOUT_S", 0.0)
-    if is_found:
-        monkeypatch.setattr(upgrade_status, "find", lambda directory: Daemon(9, tmp_path / "removed", 10))
-    daemon = SimpleNamespace(
-        layout=SimpleNamespace(data_dir=tmp_path),
-        config=SimpleNamespace(id="e2"),
-        runner=SimpleNamespace(failure=lambda message: SetupError(message, "")),
-        timeout_s=5,
-    )
-
-    with pytest.raises(SetupError, match=r"^e2 stopped while it was applying its configuration$"):
-        LocalDaemon._replace_processes(daemon)
 
 
 def test_progress_round_trips_and_write_errors_are_ignored(tmp_path: Path) -> None:

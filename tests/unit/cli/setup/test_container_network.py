@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 from types import SimpleNamespace
 
 import pytest
 
 from discovery.access.join_token import JoinToken
-from discovery.cli.setup import adoption, commands, container_network, join_tokens, overlay, steps
+from discovery.cli.setup import adoption, commands, join_tokens, overlay, steps
 from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.layout import Layout
 from discovery.cli.setup.overlay import OverlayOptions
+from discovery.conditions import Condition
 from discovery.config.loader import load
 from discovery.containers.model.selection import Sources
 from discovery.errors import ConfigError
@@ -111,6 +111,7 @@ def engine(tmp_path, monkeypatch):
     socket = SimpleNamespace(stat=lambda: SimpleNamespace(st_uid=0))
     monkeypatch.setattr(overlay.containers, "sockets_of", lambda urls: [socket for url in urls if "unix" in url])
     monkeypatch.setattr(os, "geteuid", lambda: 0)
+    monkeypatch.setattr(overlay.control, "missing_program", lambda: None)
     monkeypatch.setattr(commands, "_engines", lambda values, *_: [value or "unix:///docker.sock" for value in values])
     return "unix:///docker.sock"
 
@@ -141,11 +142,21 @@ def test_host_that_cannot_run_the_rules_only_tracks_unless_it_asks_for_them(
     assert steps._for_address(settings(tmp_path, containers=[url], container_network=True), address).overlay
 
 
-def test_host_that_tracks_keeps_that_until_it_asks_for_the_network(tmp_path, engine):
-    daemon = SimpleNamespace(config=SimpleNamespace(containers=SimpleNamespace(engines=[engine])))
+def test_host_without_nftables_only_tracks_unless_it_asks_for_the_network(tmp_path, engine, monkeypatch):
+    missing = Condition("overlay_program", "lacks the program nft", "install the package nftables")
+    monkeypatch.setattr(overlay.control, "missing_program", lambda: missing)
 
-    assert steps._for_running_host(settings(tmp_path, containers=[""]), daemon).overlay is None
-    assert steps._for_running_host(settings(tmp_path, container_network=True), daemon).overlay
+    assert steps._for_address(settings(tmp_path, containers=[""]), "10.0.0.1").overlay is None
+    assert steps._for_address(settings(tmp_path, container_network=True), "10.0.0.1").overlay
+
+
+def test_host_that_tracks_keeps_that_until_it_asks_for_the_network(tmp_path, engine):
+    (tmp_path / "ca.pem").touch()
+    edge = '[edge]\nfollow = ["http://127.0.0.1:1"]\n'
+    (tmp_path / "discovery.toml").write_text(f'data_dir = "{tmp_path}"\n{edge}[containers]\nengines = ["{engine}"]\n')
+
+    assert settings(tmp_path, containers=[""]).overlay is None
+    assert settings(tmp_path, container_network=True).overlay
 
 
 @pytest.mark.parametrize(("cidr", "flags"), [(RANGE, ""), ("10.99.0.0/16", " --overlay=10.99.0.0/16")])
@@ -161,7 +172,7 @@ def test_printed_command_has_the_network_and_the_environment_but_opens_no_public
 
 @pytest.mark.parametrize("pattern", ["*", "sta*", "staging--*", "staging--shop"])
 def test_token_for_the_environment_is_accepted(pattern):
-    container_network.check_rules(["read", f"register:containers:{pattern}"], "staging")
+    overlay.check_rules(["read", f"register:containers:{pattern}"], "staging")
 
 
 @pytest.mark.parametrize(
@@ -174,28 +185,5 @@ def test_token_for_the_environment_is_accepted(pattern):
 )
 def test_token_for_other_namespaces_is_refused_with_the_command_for_a_new_one(pattern, environment, remedy):
     with pytest.raises(SetupError) as raised:
-        container_network.check_rules([f"register:containers:{pattern}"], environment, previous="test")
+        overlay.check_rules([f"register:containers:{pattern}"], environment, previous="test")
     assert remedy in raised.value.hint
-
-
-@pytest.mark.parametrize(
-    ("is_edge", "has_other", "writes"), [(False, False, 1), (False, True, 0), (True, False, 0)], ids=str
-)
-def test_only_the_first_node_turns_on_service_addresses_and_only_once(tmp_path, is_edge, has_other, writes):
-    bodies = []
-    client = SimpleNamespace(write=lambda method, path, body: bodies.append(body) or SimpleNamespace(ok=True))
-    flags = {"n1": True, "n2": has_other}
-    daemon = SimpleNamespace(
-        layout=Layout(tmp_path, tmp_path),
-        config=SimpleNamespace(id="n1"),
-        is_edge=is_edge,
-        client=lambda: contextlib.nullcontext(client),
-        agents=lambda: [{"name": name, "network": {"has_private_projects": flag}} for name, flag in flags.items()],
-    )
-    daemon.layout.config.write_text("")
-
-    for _ in range(2):
-        overlay.configure(daemon.layout, OverlayOptions(RANGE))
-        container_network.finish(daemon)
-
-    assert bodies == [{"service_addresses": True}] * writes

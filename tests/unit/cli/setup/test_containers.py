@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import tomllib
+from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
@@ -33,7 +34,7 @@ from harness.fakes.container_engine import FakeEngine
 DOCKER = "unix:///run/docker.sock"
 PODMAN = "unix:///run/podman/podman.sock"
 OWN = "10.0.0.4"
-DETACHED = SimpleNamespace(share_sockets=lambda sockets, has_network: False)
+DETACHED = runners.Detached(Layout(Path("/etc/discovery"), Path("/var/lib/discovery")), is_edge=True)
 
 
 @pytest.fixture
@@ -41,15 +42,18 @@ def layout(tmp_path, monkeypatch):
     resolver = tmp_path / "resolv.conf"
     resolver.write_text("nameserver 192.0.2.53\n")
     monkeypatch.setattr(host, "RESOLVER_FILE", resolver)
-    monkeypatch.setattr(preflight, "check_dns_port", lambda address, port: None)
+    monkeypatch.setattr(preflight, "check_free", lambda address, port: None)
     layout = Layout(tmp_path, tmp_path / "data")
+    layout.data_dir.mkdir()
     layout.config.write_text('# mine\n[edge]\nfollow = ["http://127.0.0.1:1"]\n[dns]\nlisten = ["127.0.0.1:8600"]\n')
     return layout
 
 
 def test_engine_name_server_and_forwarding_are_added_once(layout):
-    assert containers.configure(layout, [DOCKER], "10.0.0.4", DETACHED)
-    assert not containers.configure(layout, [DOCKER], "10.0.0.4", DETACHED)
+    containers.configure(layout, [DOCKER], "10.0.0.4", DETACHED)
+    layout.restart_marker.unlink()
+    containers.configure(layout, [DOCKER], "10.0.0.4", DETACHED)
+    assert not layout.restart_marker.exists()
 
     config = tomllib.loads(layout.config.read_text())
     assert config["containers"]["engines"] == [DOCKER]
@@ -74,7 +78,7 @@ def test_containers_are_tracked_with_a_warning_if_port_53_is_taken(layout, monke
     def refuse(address, port):
         raise SetupError("cannot listen on 10.0.0.4:53: Address already in use", "stop the program that uses it")
 
-    monkeypatch.setattr(preflight, "check_dns_port", refuse)
+    monkeypatch.setattr(preflight, "check_free", refuse)
 
     containers.configure(layout, [DOCKER], "10.0.0.4", DETACHED)
 
@@ -222,7 +226,6 @@ async def test_overlay_that_is_added_later_asks_for_dockers_mark(layout, engine)
 
     assert await printed() == ""
 
-    layout.data_dir.mkdir()
     overlay.configure(layout, overlay.OverlayOptions("10.210.0.0/16"))
 
     assert "bridge-accept-fwmark" in await printed()

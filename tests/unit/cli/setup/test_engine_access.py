@@ -6,7 +6,8 @@ import os
 
 import pytest
 
-from discovery.cli.setup import overlay_runner, runners
+from discovery.cli.setup import overlay_runner, programs, runners
+from discovery.cli.setup.layout import Layout
 
 DAEMON_OF_PREVIOUS_RELEASE = "[Service]\nProtectProc=default\nSupplementaryGroups=docker\n"
 
@@ -19,8 +20,7 @@ def commands(tmp_path, monkeypatch):
     monkeypatch.setattr(overlay_runner, "DROP_IN", tmp_path / "host.conf")
     monkeypatch.setattr(runners, "_socket_group", lambda path: path.stem)
     ran = []
-    for module in (runners, overlay_runner):
-        monkeypatch.setattr(module, "run_command", lambda *arguments: ran.append(" ".join(arguments)))
+    monkeypatch.setattr(programs, "run", lambda *arguments, **_: ran.append(" ".join(arguments)))
     return ran
 
 
@@ -56,6 +56,7 @@ def test_upgrade_converts_the_units_of_its_own_daemon_once(commands, tmp_path, m
     runners.ENGINE_DROP_IN.parent.mkdir()
     runners.ENGINE_DROP_IN.write_text(DAEMON_OF_PREVIOUS_RELEASE)
     overlay_runner.DROP_IN.write_text(f"[Service]\nBindPaths={tmp_path}/data/overlay\n")
+    (tmp_path / "data").mkdir()
 
     overlay_runner.upgrade(tmp_path / "other")
     assert commands == []
@@ -66,3 +67,4 @@ def test_upgrade_converts_the_units_of_its_own_daemon_once(commands, tmp_path, m
     assert access(runners.ENGINE_DROP_IN) == []
     assert "SupplementaryGroups=docker" in access(runners.OVERLAY_ENGINE_DROP_IN)
     assert "systemctl restart discovery" in capsys.readouterr().err
+    assert Layout(tmp_path, tmp_path / "data").restart_marker.exists()  # so that the next setup restarts the daemon

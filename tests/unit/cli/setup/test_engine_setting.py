@@ -5,13 +5,12 @@ from __future__ import annotations
 import io
 import json
 import os
-import subprocess
 import tomllib
 from types import SimpleNamespace
 
 import pytest
 
-from discovery.cli.setup import engine_setting, engine_survey, name_servers
+from discovery.cli.setup import engine_setting, engine_survey, name_servers, programs
 from discovery.cli.setup.engine_setting import NameServers
 from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.layout import default_layout
@@ -27,7 +26,7 @@ PODMAN = Release("Podman", "5.4.2")
 
 
 class Host:
-    """A host with one engine. ``fails`` has the program that fails as long as the file has the setting."""
+    """A host with one engine. ``fails`` is in the command that fails as long as the file has the setting."""
 
     def __init__(self, folder):
         self.file = folder / "docker/daemon.json"
@@ -41,10 +40,11 @@ class Host:
         containers = Containers(engines=(f"unix://{folder}/docker.sock",), overlay="10.210.0.0/16")
         self.daemon = SimpleNamespace(config=Config(containers=containers), layout=default_layout(True, {}))
 
-    def run(self, *arguments):
+    def run(self, *arguments, timeout_s=None):
         self.restarts += "restart" in arguments
-        fails = self.fails in arguments and self.file.exists() and OWN in self.file.read_text()
-        return subprocess.CompletedProcess(arguments, int(fails), "", "unknown key")
+        if self.fails in arguments and self.file.exists() and OWN in self.file.read_text():
+            raise programs.Failed("unknown key")
+        return ""
 
     def configure(self, *, replace=False, yes=False):
         return "\n".join(engine_setting.apply(self.daemon, may_replace=replace, is_confirmed=yes))
@@ -68,9 +68,9 @@ def host(tmp_path, monkeypatch):
     monkeypatch.setattr(name_servers, "DOCKER_PID_FILE", tmp_path / "docker.pid")
     monkeypatch.setattr(engine_setting, "DOCKER_SOCKET", tmp_path / "docker.sock")
     monkeypatch.setattr(engine_setting, "choose_servers", lambda daemon: host.servers)
-    monkeypatch.setattr(engine_setting, "_run", host.run)
+    monkeypatch.setattr(programs, "run", host.run)
     monkeypatch.setattr(engine_survey, "identify", lambda url: host.release)
-    monkeypatch.setattr(engine_survey, "running_names", lambda url: host.running)
+    monkeypatch.setattr(engine_survey, "running", lambda url: [SimpleNamespace(name=name) for name in host.running])
     return host
 
 
@@ -176,7 +176,7 @@ def test_running_containers_need_a_terminal_or_yes(host, monkeypatch, capsys):
 
 
 @pytest.mark.parametrize("before", [{}, {"daemon.json": b'{"debug":true}'}])
-@pytest.mark.parametrize(("fails", "restarts"), [("restart", 2), ("dockerd", 0)])
+@pytest.mark.parametrize(("fails", "restarts"), [("restart", 2), ("--validate", 0)])
 def test_file_comes_back_if_docker_rejects_the_new_one(host, before, fails, restarts):
     host.fails = fails
     for content in before.values():

@@ -9,7 +9,7 @@ from click.testing import CliRunner
 
 from discovery.cli.setup.commands import setup_resolver
 from discovery.cli.setup.errors import SetupError
-from discovery.cli.setup.resolver import decision, network_manager, networkd, programs
+from discovery.cli.setup.resolver import bus, decision, network_manager, networkd
 from discovery.cli.setup.resolver.decision import Connection, Link, NetworkFile, Resolver, Setting
 from harness.dev.tree import ROOT
 
@@ -145,7 +145,7 @@ def test_network_file_claims_all_names_only_by_its_domains():
 def test_device_gets_its_settings_back_with_the_domain_and_without_old_keys():
     route = {"dest": {"type": "s", "data": "10.7.0.0"}, "onlink": {"type": "b", "data": True}}
     ipv4 = {"routes": {"type": "aau", "data": [[1]]}, "route-data": {"type": "aa{sv}", "data": [route]}}
-    words = programs.bus_arguments("a{sa{sv}}", network_manager.edited({"ipv4": ipv4}, claims_all=True))
+    words = bus.bus_arguments("a{sa{sv}}", network_manager.edited({"ipv4": ipv4}, claims_all=True))
     assert " ".join(words) == "1 ipv4 2 route-data aa{sv} 1 2 dest s 10.7.0.0 onlink b true dns-search as 1 ~."
 
 

@@ -1,38 +1,14 @@
-"""Run systemd's programs, and call its services and NetworkManager through ``busctl``, which prints JSON."""
+"""Call systemd's services and NetworkManager through ``busctl``, which prints JSON."""
 
 from __future__ import annotations
 
 import json
-import subprocess
 from dataclasses import dataclass
 from typing import Any, Final
 
-from discovery.cli.setup.errors import SetupError
-from discovery.text import printable
+from discovery.cli.setup import programs
 
-TIMEOUT_S: Final = 60.0
-_HINT: Final = "fix the cause, then run this command again"
 _BUSCTL: Final = ("busctl", "--json=short", "--auto-start=no", "--")  # a question must not start a link manager
-
-
-def run(*arguments: str) -> str:
-    """Return what a program prints. Raises SetupError if it is missing or fails."""
-    try:
-        result = subprocess.run(arguments, capture_output=True, timeout=TIMEOUT_S, check=False)  # noqa: S603
-    except (OSError, subprocess.TimeoutExpired) as error:
-        raise SetupError(f"cannot run {arguments[0]}: {error}", _HINT) from error
-    if result.returncode:
-        raise SetupError(printable(f"{arguments[0]} failed: {result.stderr.decode(errors='replace').strip()}"), _HINT)
-    return result.stdout.decode(errors="replace")
-
-
-def is_active(unit: str) -> bool:
-    """Return whether a unit of systemd is running."""
-    try:
-        run("systemctl", "is-active", unit)
-    except SetupError:
-        return False
-    return True
 
 
 @dataclass(frozen=True)
@@ -50,10 +26,10 @@ class BusObject:
     def call(self, method: str, *arguments: str) -> list[Any]:
         """Return the results of a method. The first argument is the signature of the others."""
         printed = self._run("call", method, *arguments)
-        return list(json.loads(printed)["data"]) if printed.strip() else []
+        return list(json.loads(printed)["data"]) if printed else []
 
     def _run(self, verb: str, *arguments: str) -> str:
-        return run(*_BUSCTL, verb, self.service, self.path, self.interface, *arguments)
+        return programs.run(*_BUSCTL, verb, self.service, self.path, self.interface, *arguments)
 
 
 def bus_arguments(signature: str, value: Any) -> list[str]:
