@@ -58,8 +58,8 @@ class ContainerNameHandler:
         self._newcomers.forget_identified(zone.hosts)
         return True
 
-    def may_be_short_name(self, body: bytes) -> bool:
-        """Return whether the name of a query without its ID can be completed."""
+    def is_short_name(self, body: bytes) -> bool:
+        """Return whether the name of a query without its ID is completed."""
         zone = self._zone()
         if zone is None or not zone.hosts.have_containers:
             return False
@@ -85,6 +85,8 @@ class ContainerNameHandler:
             reply = self._answer_as(meaning.labels, query, packet, host, send)
             if reply is not None:
                 return reply
+        if meaning.rcode is None:
+            return None
         # Docker 20.10 asks the next name server after a denial that is not authoritative.
         is_denial = meaning.rcode == codes.NXDOMAIN
         return self._responder.encode(query, Response(rcode=meaning.rcode, authoritative=is_denial))
@@ -94,27 +96,32 @@ class ContainerNameHandler:
         self._responder.waiting_queries.append(WaitingQuery(packet, host, send, query.idle_s))
         return b""
 
-    def answer_short_name(self, query: Query, packet: bytes, host: str, send: Send) -> bytes | None:
-        """Respond as to the full name, or return ``None`` if the name is not completed or is left to the upstreams."""
-        may_be_outside_name = not short_names.has_search_domain(query.labels)
-        if may_be_outside_name and query.rtype not in short_names.TYPES:
+    def answer_short_name(
+        self, query: Query, packet: bytes, host: str, send: Send, *, is_unknown_outside: bool
+    ) -> bytes | None:
+        """Respond as to the full name, or return ``None`` if the name is left to the upstreams."""
+        has_search_domain = short_names.has_search_domain(query.labels)
+        if query.rtype in short_names.DELEGATION_TYPES and not has_search_domain:
             return None
-        if self._responder.catalog is None and (self._responder.settings.subnets_host or not may_be_outside_name):
+        zone = self._zone()
+        labels = None if zone is None else short_names.complete(zone, query.labels)
+        if self._responder.catalog is None and (self._responder.settings.subnets_host or has_search_domain):
+            if labels is None and not is_unknown_outside:
+                return None
             # musl would prefer a denial to the answer of its other name server.
             not_ready = Response(rcode=codes.SERVFAIL, authoritative=False, ede=codes.EDE_NOT_READY)
             return self._responder.encode(query, not_ready)
-        zone = self._zone()
-        if zone is None:
+        if zone is None or labels is None:
             return None
-        labels = short_names.complete(zone, query.labels)
-        if labels is None:
-            return None
-        if may_be_outside_name and zone.hosts.of_caller(host) is None:
+        caller = zone.hosts.of_caller(host)
+        if caller is None and not has_search_domain:
             return None
         reply = self._answer_as(labels, query, packet, host, send, short_names.denial(zone.hosts, query.labels, host))
-        if reply is None and short_names.needs_final_denial(zone, labels, host):
-            return self._responder.encode(query, Response(rcode=codes.NXDOMAIN))
-        return reply
+        if reply is not None or not short_names.is_reserved(zone, query.labels, labels):
+            return reply
+        # The second name server may not know yet that the instances are gone, and another container may have their
+        # address. Docker 20.10 asks it after any denial that is not authoritative.
+        return self._responder.encode(query, Response(rcode=codes.NXDOMAIN, authoritative=caller is zone.hosts.own))
 
     def _answer_as(
         self, labels: Labels, query: Query, packet: bytes, host: str, send: Send, denial: int | None = None

@@ -58,7 +58,6 @@ from discovery.system import file_changes
 logger: Final = logging.getLogger(__name__)
 
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
-_RCODE_AT: Final = 1  # relative to the end of the ID
 
 
 class ForwardHandler:
@@ -124,7 +123,7 @@ class ForwardHandler:
         reply = forwarder.cache.get_encoded(body, bytes_max, self._clock())
         if reply is None:
             return None
-        if reply[_RCODE_AT] & 0xF == codes.NXDOMAIN and self._names.may_be_short_name(body):
+        if self._names.is_short_name(body):
             return None  # the response depends on the client and the registry
         forwarder.cache_hits += 1
         return reply
@@ -207,8 +206,9 @@ class ForwardHandler:
         has_forward_zone = self._routes.zone(target) not in (None, (), SITE)
         if not response.answer and not has_forward_zone and self._gets_zones(query.client):
             reply = self._names.answer_project_name(query, packet, host, send)
-            if reply is None and short_names.precedes_upstreams(target):
-                reply = self._names.answer_short_name(query, packet, host, send)
+            if reply is None:
+                is_unknown_outside = short_names.is_never_public(target)
+                reply = self._names.answer_short_name(query, packet, host, send, is_unknown_outside=is_unknown_outside)
             if reply is not None:
                 return reply
         return self._forward(query, packet, response, target, host, send)
@@ -223,7 +223,7 @@ class ForwardHandler:
         def finish(response: Response) -> bytes:
             is_unknown_outside = response.rcode == codes.NXDOMAIN and not (local.answer or response.answer)
             if is_unknown_outside and self._gets_zones(query.client):
-                reply = self._names.answer_short_name(query, packet, host, send)
+                reply = self._names.answer_short_name(query, packet, host, send, is_unknown_outside=True)
                 if reply is not None:
                     return reply
             if zone == SITE and response.rcode == codes.SERVFAIL and _is_denial(local):
@@ -250,7 +250,7 @@ class ForwardHandler:
         immediate = self.forwarder.resolve(key, path, query.question, client, now, finish_later)
         if immediate is None:
             return b""
-        needs_registry = local.answer or reverse.is_reverse(target) or short_names.precedes_upstreams(target)
+        needs_registry = local.answer or reverse.is_reverse(target) or short_names.is_never_public(target)
         if (
             not needs_registry
             and not self._names.may_be_of_project(target)

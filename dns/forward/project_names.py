@@ -21,22 +21,20 @@ from discovery.traffic.projects import CallerGroup
 WAIT_S_MAX: Final = 3.0  # Docker's resolver gives up after 4 s
 WAIT_AGAIN_S: Final = 60.0
 _WAITING_MAX: Final = 4096
-_DELEGATION_TYPES: Final = frozenset({codes.NS, codes.SOA, 43, 48})  # 43 is DS, and 48 DNSKEY (RFC 4034)
-"""A service named ``app`` must not hide that domain from a resolver in a container."""
 
 
 class Meaning(NamedTuple):
-    """The final result for a name: the full name that it stands for, or else an RCODE."""
+    """The full name that a name stands for. If that does not exist, the RCODE, or ``None`` for an outside name."""
 
     labels: Labels | None = None
-    rcode: int = codes.NXDOMAIN
+    rcode: int | None = codes.NXDOMAIN
 
 
 def meaning(zone: Zone, labels: Labels, rtype: int, client: str) -> Meaning | None:
     """Return what a name means to a client, or ``None`` if no project affects that."""
     hosts = zone.hosts
     host = hosts.of_caller(client)
-    if host is None or not host.network.has_private_projects or rtype in _DELEGATION_TYPES:
+    if host is None or not host.network.has_private_projects or rtype in short_names.DELEGATION_TYPES:
         return None
     names = hosts.container_names(host.network.environment)
     caller = _group_of(hosts, host, client) or UNKNOWN_PROJECT
@@ -47,8 +45,8 @@ def meaning(zone: Zone, labels: Labels, rtype: int, client: str) -> Meaning | No
         own = caller.project.encode()
         if text in names.by_project.get(own, ()):
             typed = (text,)  # an alias can have dots
-        elif len(typed) == 2 and typed[1].startswith(own + b"_"):
-            typed = typed[:1]  # Docker also resolves a name with that of its network
+        elif _has_own_network(zone, names, caller, typed):
+            typed = typed[:1]
         elif not _is_bare(labels):
             return _qualified(zone, names, labels)
         # The engine has answered if this host's container runs. Another host's must not stand in for a stopped one.
@@ -75,6 +73,16 @@ def _is_bare(labels: Labels) -> bool:
     return is_single_label or short_names.has_search_domain(labels)
 
 
+def _has_own_network(zone: Zone, names: ContainerNames, caller: CallerGroup, labels: Labels) -> bool:
+    """Return whether a name is one of the caller's project, followed by one of its networks. Docker resolves those."""
+    if len(labels) != 2 or labels[0] not in names.by_project.get(caller.project.encode(), ()):
+        return False
+    name, suffix = labels
+    if _is_listed(zone.hosts, labels) or short_names.has_service(zone, suffix, name):
+        return False  # a namespace has the same name as the network
+    return any(network.lower().encode() == suffix for network in caller.networks)
+
+
 def _group_of(hosts: Hosts, host: Host, client: str) -> CallerGroup | None:
     """Return a client's group, or ``None`` if the tracker has not reported the client."""
     if host is not hosts.own:
@@ -91,24 +99,17 @@ def _group_of(hosts: Hosts, host: Host, client: str) -> CallerGroup | None:
 
 def _qualified(zone: Zone, names: ContainerNames, labels: Labels) -> Meaning | None:
     """Return the meaning of a name such as ``db.shop``, if that project has it in any environment."""
-    if len(labels) < 2:
+    if not _is_listed(zone.hosts, labels):
         return None
-    name, project = labels[-2:]
-    # A service address outlasts the containers, so it also covers a service that is down for a build.
-    has_address = project in names.by_project and (_namespace(names, project), name) in zone.service_addresses.rosters
-    if not has_address and not _is_listed(zone.hosts, labels):
-        return None
-    return _in_project(zone, names, project, labels[:-1])
+    found = _in_project(zone, names, labels[-1], labels[:-1])
+    is_below_service = len(labels) > 2
+    return Meaning(found.labels, rcode=None) if is_below_service else found
 
 
 def _is_listed(hosts: Hosts, labels: Labels) -> bool:
     """Return whether a host reports a name of the form ``db.shop``."""
     every = map(hosts.container_names, hosts.private_environments)
     return len(labels) > 1 and any(labels[-2] in names.by_project.get(labels[-1], ()) for names in every)
-
-
-def _namespace(names: ContainerNames, project: bytes) -> bytes:
-    return project if names.environment is None else names.environment.own_namespace(project)
 
 
 def _in_project(
@@ -121,7 +122,7 @@ def _in_project(
         services = {service for service in services if names.is_on_network_of(member, service)}
     if not services:
         return Meaning()
-    namespace = _namespace(names, project)
+    namespace = project if names.environment is None else names.environment.own_namespace(project)
     # Several services can share an alias.
     service = min(services, key=lambda each: (each != name, zone.find(namespace, each) is None, each))
     hostnames = names.hostnames.get((project, service), ())

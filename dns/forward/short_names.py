@@ -3,8 +3,8 @@
 A resolver's search list should do this. But musl never applies it to a name with ``ndots`` dots, and Docker sets
 ``ndots`` to 0 on user-defined networks. A higher value would let the cluster's names hide those of the network.
 
-``shop`` is also a top-level domain. A name in such a namespace is therefore completed only after the upstreams have
-denied it. A single label and a name in ``default`` are completed first, because no public host has such a name.
+``shop`` is also a top-level domain, and a caller would send its password to whoever owns ``db.shop``. So the name of a
+service never goes to an upstream, even while it has no instances. Below it, only existing names are the cluster's.
 
 An engine forwards the name of a project's own container while that is down, and no service may then answer. Containers
 therefore search ``dns.discovery`` in place of ``default.svc.ZONE``, which would make a short name look like a full one.
@@ -18,12 +18,13 @@ from discovery.dns.forward import policy
 from discovery.dns.protocol import codes, name
 from discovery.dns.protocol.name import Labels
 from discovery.dns.zone.zone import Zone
+from discovery.naming import environments
 from discovery.naming.private_names import SHORT_NAMES_DOMAIN
 from discovery.traffic import reach
 from discovery.traffic.hosts import FROM_HOST, Hosts
 
-TYPES: Final = frozenset({codes.A, codes.AAAA, codes.SRV})
-"""The types that are completed. A service named ``dev`` must not hide the NS or DS records of that domain."""
+DELEGATION_TYPES: Final = frozenset({codes.NS, codes.SOA, 43, 48})  # 43 is DS, and 48 DNSKEY (RFC 4034)
+"""These are not completed. A service named ``app`` must not hide that domain from a resolver in a container."""
 _DEFAULT: Final = (b"default",)
 _SEARCH_DOMAIN: Final = name.from_text(SHORT_NAMES_DOMAIN)
 
@@ -38,8 +39,8 @@ def as_typed(labels: Labels) -> Labels:
     return labels[: -len(_SEARCH_DOMAIN)] if has_search_domain(labels) else labels
 
 
-def precedes_upstreams(labels: Labels) -> bool:
-    """Return whether the cluster is asked for a name before the upstreams are."""
+def is_never_public(labels: Labels) -> bool:
+    """Return whether a name lacks a namespace or is in ``default``, so that no public host has it."""
     if len(labels) == 1:
         return labels != policy.LOCALHOST
     return labels[-1:] == _DEFAULT or has_search_domain(labels)
@@ -49,34 +50,39 @@ def complete(zone: Zone, labels: Labels) -> Labels | None:
     """Return the full name that a short one would stand for, or ``None`` if there can be none."""
     if not labels or not (zone.hosts.have_containers or has_search_domain(labels)):
         return None
+    if not is_never_public(labels):
+        is_at_service = len(labels) > 1 and has_service(zone, labels[-1], labels[-2])
+        return full_name(zone, labels) if is_at_service else None
     if len(labels) == 1 or has_search_domain(labels):
         labels = as_typed(labels) + _DEFAULT
-    return full_name(zone, labels) if _is_namespace(zone, labels[-1]) else None
+    return full_name(zone, labels)
 
 
-def _is_namespace(zone: Zone, label: bytes) -> bool:
-    if zone.has_namespace(label) or zone.service_addresses.has_namespace(label) or zone.former_names.has(label):
+def is_reserved(zone: Zone, labels: Labels, full: Labels) -> bool:
+    """Return whether a short name is the cluster's although its full name does not exist."""
+    relative = full[: -zone.origin.label_count - 1]
+    if len(relative) < 2:
+        return False
+    if len(relative) > 2 and not is_never_public(labels):
+        return False  # such as a site below web.app
+    return has_service(zone, relative[-1], relative[-2])
+
+
+def has_service(zone: Zone, namespace: bytes, service: bytes) -> bool:
+    """Return whether the cluster has or remembers a service, in any environment."""
+    if zone.knows(namespace, service):
         return True
-    return any(label in zone.hosts.container_names(name).namespaces for name in zone.hosts.private_environments)
+    for environment in filter(None, zone.hosts.private_environments):
+        own_namespace = environments.namespace_in(environment, namespace.decode("latin-1"))
+        if zone.knows(own_namespace.encode("latin-1"), service):
+            return True
+    return False
 
 
 def full_name(zone: Zone, labels: Labels) -> Labels | None:
     """Return the name in the zone for one that ends with a namespace, or ``None`` if it would be too long."""
     full = (*labels, b"svc", *zone.origin.labels)
     return full if len(name.to_wire(full)) <= name.NAME_BYTES_MAX else None
-
-
-def needs_final_denial(zone: Zone, full: Labels, client: str) -> bool:
-    """Return whether a full name that does not exist must be denied at once and with authority.
-
-    The client's second name server may not know yet that the instances are gone, and another container may have their
-    address. Its answer would win while a slow upstream is asked, and Docker 20.10 asks it after any other denial.
-    """
-    relative = full[: -zone.origin.label_count - 1]
-    if len(relative) < 2 or zone.hosts.own is None or zone.hosts.of_caller(client) is not zone.hosts.own:
-        return False
-    service, namespace = relative[-2:]
-    return zone.former_names.has(namespace, service) or zone.find(namespace, service) is not None
 
 
 def denial(hosts: Hosts, labels: Labels, client: str) -> int | None:

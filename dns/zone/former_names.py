@@ -7,11 +7,10 @@ from typing import Final
 from discovery import limits
 
 PERIOD_S: Final = 300.0  # a name is remembered for one to two periods
-_NAMESPACE: Final = b""  # in place of a service, stands for its namespace
 
 
 class FormerNames:
-    """The services, and their namespaces, that have lost their name in this period or the previous one."""
+    """The services that have lost their name in this period or the previous one."""
 
     def __init__(self) -> None:
         self._current: set[tuple[bytes, bytes]] = set()
@@ -22,11 +21,9 @@ class FormerNames:
         """Remember a service. With too many, forget the older ones early."""
         if len(self._current) >= limits.DNS_FORMER_NAMES_MAX // 2:
             self._start_period()
-        self._current.update([(namespace, service), (namespace, _NAMESPACE)])
+        self._current.add((namespace, service))
 
-    def has(self, namespace: bytes, service: bytes = _NAMESPACE) -> bool:
-        """Return whether a service is remembered, or without one, whether any service of the namespace is."""
-        name = (namespace, service)
+    def __contains__(self, name: tuple[bytes, bytes]) -> bool:
         return name in self._current or name in self._previous
 
     def tick(self, now_s: float) -> None:

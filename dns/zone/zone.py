@@ -85,6 +85,11 @@ class Zone:
         services = self._names.get(namespace)
         return services.get(service) if services is not None else None
 
+    def knows(self, namespace: bytes, service: bytes) -> bool:
+        """Return whether a service has instances, settings or an address, or has recently had a name."""
+        name = (namespace, service)
+        return self.find(*name) is not None or name in self._absent or name in self.former_names
+
     def find_mirror(self, namespace: bytes, service: bytes, site: str) -> ServiceRoster | None:
         """Return a service at another site if it has a ready instance there."""
         roster = self.mirrors.sites(namespace, service).get(site)

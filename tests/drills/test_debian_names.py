@@ -103,7 +103,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
             start_service(host, f"web-{host.name}", hosts)
         start_service(hosts[0], "door", hosts, PORT + 1)
         hosts[0].output(f"discovery register cart -n shop --id cart-0 --address {hosts[0].address} --ttl none")
-        hosts[0].output("discovery register example -n com --id www --address 10.9.9.9 --ttl none")
+        hosts[0].output("discovery register example -n com --id a --address 10.9.9.9 --ttl none")
         yield Cluster({host.name: host for host in hosts}, first_status)
 
 
@@ -132,9 +132,10 @@ class TestThreeEngines:
             assert result.startswith(ERROR)
             assert call(host, f"{image}-project", OUTSIDE_NAME, protocol="lookup") == {OUTSIDE_ADDRESS: 1}
 
-    def test_outside_name_wins_over_a_service(self, host: Host) -> None:
+    def test_service_has_its_name_but_hides_no_outside_name_below_it(self, host: Host) -> None:
         for caller in (None, *CALLERS):
-            assert call(host, caller, f"{OUTSIDE_NAME}.svc.cluster.local", protocol="lookup") == {"10.9.9.9": 1}
+            assert call(host, caller, "example.com", protocol="lookup") == {"10.9.9.9": 1}, caller
+            assert "example.com" not in host.upstream_queries()
             assert call(host, caller, OUTSIDE_NAME, protocol="lookup", count=CALLS) == {OUTSIDE_ADDRESS: CALLS}, caller
 
     def test_own_name_of_a_project_wins_over_a_service(self, host: Host) -> None:

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import Any, cast
 
 import dnslib
+import msgspec
 import pytest
 
 from discovery.dns.forward import handler
@@ -14,12 +15,20 @@ from discovery.dns.server.deferred import DeferringServer, IndexWaiter
 from discovery.dns.server.network_responder import NetworkResponder
 from discovery.dns.server.site_clients import ClientList
 from discovery.dns.zone.settings import DnsSettings
+from discovery.feed import consul_keys
+from discovery.reserved_keys import service_addresses
 from discovery.traffic.hosts import Host, HostNetwork
 from harness.fakes.dns_case import Registry, instance, query_packet
 
 CONTAINER, MEMBER, STRANGER = "172.17.0.5", "10.0.0.2", "10.0.0.99"
 NETWORK = HostNetwork(bridges=("172.17.0.0/16",), tracks_containers=True)
-OUTSIDE = {"real.shop.": "192.0.2.1", "nas.": "192.0.2.2", "corp.": "192.0.2.3", "db.example.net.": "192.0.2.4"}
+OUTSIDE = {
+    "real.shop.": "192.0.2.1",
+    "nas.": "192.0.2.2",
+    "corp.": "192.0.2.3",
+    "db.example.net.": "192.0.2.4",
+    "acme.real.shop.": "192.0.2.5",
+}
 
 
 class Server:
@@ -61,6 +70,11 @@ class Server:
 
     def sendto(self, reply: bytes, sender: Any) -> None:
         self.replies.append((reply, sender))
+
+    def keep_address(self, namespace: str, service: str) -> None:
+        """Give a service an address, which outlasts its instances."""
+        record = msgspec.json.encode(service_addresses.AddressRecord("10.210.255.5"))
+        self.zone.put_instance(consul_keys.dns_instance(service_addresses.key(namespace, service), record))
 
     def ask(self, name: str, client: str = CONTAINER, rtype: str = "A") -> str:
         """Return the data of the last record, or else the RCODE, or ``held`` if the query waits."""

@@ -52,7 +52,7 @@ def server(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    "name", ["db", "DB", "postgres", "db.example.net", "db.shop_default", "db.dns.discovery", "a.db.dns.discovery"]
+    "name", ["db", "DB", "postgres", "db.example.net", "db.shop_back", "db.dns.discovery", "a.db.dns.discovery"]
 )
 def test_project_reaches_its_service_on_another_host_by_each_name(server, name):
     assert server.ask(name, SHOP) == SHOP_DB
@@ -98,6 +98,44 @@ def test_name_of_a_stopped_service_goes_to_no_upstream(server, client, rtype):
     assert server.ask("real.shop", client, rtype) == "NXDOMAIN"
     assert server.ask("real", client, rtype) in ("NXDOMAIN", "SERVFAIL")
     assert server.forwarded == []
+
+
+@pytest.mark.parametrize("client", [SHOP, BLOG, LONER, MEMBER])
+def test_service_hides_only_its_instances_below_its_name(server, client):
+    put_other(server, of_shop("real"))
+    server.zone.put_instance(instance("real", "a", "10.1.1.9", namespace="shop"))
+
+    assert server.ask("a.real.shop", client) == "10.1.1.9"
+    assert server.ask("acme.real.shop", client) == "192.0.2.5"
+    assert server.forwarded == ["acme.real.shop."]
+
+
+@pytest.mark.parametrize(("environment", "namespace"), [("", "shop"), ("staging", "staging--shop")])
+def test_name_of_a_removed_project_goes_to_no_upstream_while_its_address_is_kept(server, environment, namespace):
+    set_own(server, environment=environment)
+    put_other(server)
+    server.keep_address(namespace, "real")
+
+    assert server.ask("real.shop", BLOG) == "NXDOMAIN"
+    assert server.forwarded == []
+
+
+@pytest.mark.parametrize("other", ["shop_admin", "shop_back"], ids=["like a network", "named as a network"])
+def test_name_of_another_project_never_means_the_callers_service(server, other):
+    put_other(server, ContainerService(other, "db", True), name="n3", address=THIRD_HOST)
+    server.zone.put_instance(instance("db", "a", "10.1.1.9", namespace=other))
+
+    assert server.ask(f"db.{other}", SHOP) == "10.1.1.9"
+    assert server.ask("db.shop_other", SHOP) == "NXDOMAIN"
+
+
+def test_network_with_a_name_of_its_own_qualifies_only_the_projects_names(server):
+    group = CallerGroup("shop", ("Shop", "net"))
+    set_own(server, WEB, callers=CALLERS | {SHOP: group})
+    put_other(server, of_shop("db", networks=group.networks))
+
+    assert server.ask("db.net", SHOP) == SHOP_DB
+    assert server.ask("real.shop", SHOP) == "192.0.2.1"
 
 
 def test_upstreams_answer_for_a_stranger_is_not_served_to_the_project(server):

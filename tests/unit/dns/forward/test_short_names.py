@@ -77,21 +77,49 @@ def test_own_daemon_denies_a_lost_instance_with_authority(server):
     assert server.is_authoritative
 
 
-def test_lost_service_in_another_namespace_is_denied_with_authority_after_the_upstream(server):
+@pytest.mark.parametrize("client", [CONTAINER, MEMBER])
+@pytest.mark.parametrize(("rtype", "answer"), [("A", "10.1.0.3"), ("AAAA", "NOERROR"), ("HTTPS", "NOERROR")])
+def test_name_of_a_service_goes_to_no_upstream(server, client, rtype, answer):
     server.zone.put_instance(instance("real", "a", "10.1.0.3", namespace="shop"))
-    server.zone.drop_instance("shop", "real", "a")
-    server.zone.drop_instance("shop", "cart", "a")
+
+    assert server.ask("real.shop", client, rtype) == answer
+    assert server.ask("a.real.shop", client, rtype) == answer
+    assert server.forwarded == []
+
+
+@pytest.mark.parametrize("client", [CONTAINER, MEMBER])
+@pytest.mark.parametrize("state", ["lost", "not ready", "only its address"])
+@pytest.mark.parametrize(("name", "namespace"), [("real.shop", "shop"), ("nas", "default"), ("db.app", "app")])
+def test_name_of_a_service_without_instances_goes_to_no_upstream(server, name, namespace, state, client):
+    service = name.partition(".")[0]
+    if state == "lost":
+        server.zone.put_instance(instance(service, "a", "10.1.0.3", namespace=namespace))
+        server.zone.drop_instance(namespace, service, "a")
+    elif state == "not ready":
+        server.zone.put_instance(instance(service, "a", "10.1.0.3", namespace=namespace, status="not_ready"))
+    else:
+        server.keep_address(namespace, service)
+
+    assert server.ask(name, client) == "NXDOMAIN"
+    assert server.is_authoritative == (client == CONTAINER)
+    assert server.forwarded == []
+
+
+def test_new_service_replaces_the_cached_answer_of_the_upstream(server):
     for _ in range(3):
-        assert server.ask("cart.shop") == "NXDOMAIN"
-        assert server.is_authoritative
-    assert server.ask("real.shop") == "192.0.2.1"
+        assert server.ask("real.shop") == "192.0.2.1"
+
+    server.zone.put_instance(instance("real", "a", "10.1.0.3", namespace="shop"))
+
+    for _ in range(3):
+        assert server.ask("real.shop") == "10.1.0.3"
+        assert server.ask("real.shop", STRANGER) == "192.0.2.1"
 
 
 def test_lost_service_gives_its_name_back_to_the_upstreams(server):
     former_names = server.zone.former_names
     server.zone.put_instance(instance("nas", "a", "10.1.0.3"))
     server.zone.drop_instance("default", "nas", "a")
-    assert server.ask("nas", MEMBER) == "192.0.2.2"
 
     former_names.tick(0)
     former_names.tick(PERIOD_S)
@@ -103,7 +131,7 @@ def test_lost_service_gives_its_name_back_to_the_upstreams(server):
 
 def test_oldest_of_too_many_lost_services_is_forgotten(server, monkeypatch):
     monkeypatch.setattr(limits, "DNS_FORMER_NAMES_MAX", 4)
-    for name in ("nas", "b", "c", "d"):
+    for name in ("nas", "b", "c", "d", "e"):
         server.zone.put_instance(instance(name, "a", "10.1.0.3"))
         server.zone.drop_instance("default", name, "a")
 
@@ -112,20 +140,21 @@ def test_oldest_of_too_many_lost_services_is_forgotten(server, monkeypatch):
     assert server.ask("nas") == "192.0.2.2"
 
 
-def test_service_hides_no_outside_name(server):
+def test_service_hides_no_other_outside_name(server):
     server.zone.put_instance(instance("real", "a", "10.1.0.3", namespace="shop"))
     server.zone.put_instance(instance("corp", "a", "10.1.0.3"))
     server.zone.put_instance(instance("localhost", "a", "10.1.0.3"))
-    assert server.ask("real.shop") == "192.0.2.1"
+    assert server.ask("acme.real.shop") == "192.0.2.5"
     assert server.ask("nas") == "192.0.2.2"
     assert server.ask("corp") == "192.0.2.3"
     assert server.ask("localhost") == "127.0.0.1"
     assert server.ask("web", rtype="NS") == "NXDOMAIN"
 
 
-def test_failure_of_the_upstreams_does_not_give_an_outside_name_to_a_service(server):
+def test_short_names_outlast_the_upstreams(server):
     server.has_upstream = False
-    assert server.ask("cart.shop") == "SERVFAIL"
+    assert server.ask("cart.shop") == "10.1.0.2"
+    assert server.ask("real.shop") == "SERVFAIL"
     assert server.ask("web.default") == "10.1.0.1"
 
 
