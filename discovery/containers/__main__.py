@@ -16,7 +16,7 @@ with standby.reporting_failure():
     import msgspec
 
     from discovery.containers.model.settings import ChildSettings
-    from discovery.containers.tracker.main import run_for_daemon
+    from discovery.containers.tracker.main import run_until_signal, serve
     from discovery.system import log
 
 parser = argparse.ArgumentParser(prog="discovery.containers", description="Run the container tracker of a node.")
@@ -24,4 +24,4 @@ parser.add_argument("--settings", required=True, help="JSON, see discovery/conta
 settings = msgspec.json.decode(parser.parse_args().settings, type=ChildSettings)
 log.setup(settings.log_format, settings.log_level, process="agent")
 standby.wait_for_predecessor()
-run_for_daemon(Path(settings.report_socket).parent)
+run_until_signal(lambda stop: serve(Path(settings.report_socket).parent, stop))

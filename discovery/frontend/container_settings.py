@@ -16,7 +16,6 @@ def tracker_settings(settings: NodeSettings) -> TrackerSettings:
     config, containers = settings.config, settings.config.containers
     return TrackerSettings(
         engines=containers.engines,
-        servers=(),
         host=containers.host or config.id,
         host_address=containers.host_address or _external_address(settings) or _route_address(config.edge.follow),
         network=containers.network,

@@ -127,7 +127,7 @@ def test_invalid_labels_are_advice_and_a_refusal_by_the_registry_is_a_problem():
     refused, invalid = tracker.conditions()
 
     assert refused.kind == "problem"
-    assert "daemon's log" in refused.remedy
-    assert "daemon's log" in invalid.remedy
+    assert "journalctl" in refused.remedy
+    assert "journalctl" in invalid.remedy
     assert invalid.kind == "advice"
     assert invalid.what == "has not registered the container shop-1 and 1 more: discovery.port must be a number"

@@ -4,22 +4,24 @@ from __future__ import annotations
 
 import hashlib
 import socket
-import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 import click
 
+from discovery import limits
 from discovery.cli.common import options, output
 from discovery.cli.common.command import CONNECTION_SECTION, Command
 from discovery.client.http import DEFAULT_SERVER
+from discovery.client.servers import to_list
+from discovery.config.addresses import is_engine_url
 from discovery.config.schema import BY_KEY
 from discovery.config.spelling import engine_url
 from discovery.containers.model.settings import TrackerSettings
-from discovery.containers.model.settings_rules import validate_settings
 from discovery.syntax import inputs
 from discovery.system import log, own_address, sd_notify
+from discovery.validation import address_rules, field_errors, name_rules, number_rules
 
 MACHINE_ID = Path("/etc/machine-id")
 
@@ -39,6 +41,23 @@ def _parse(flag: str, parser: Callable[[str], str], text: str) -> str:
         return parser(text)
     except ValueError as error:
         raise click.BadParameter(f"{error} (got {text!r})", param_hint=flag) from None
+
+
+def _errors(settings: TrackerSettings) -> Iterator[str]:
+    for url in settings.engines:
+        if not is_engine_url(url):
+            yield f"invalid engine URL {url!r}: use unix:///path/to/socket or tcp://HOST:PORT"
+    if not settings.engines:
+        yield "no engine configured: pass --engine unix:///var/run/docker.sock"
+    host_address = settings.host_address and address_rules.canonical_address(settings.host_address)
+    if host_address and (rule := address_rules.address_rule(host_address)):
+        yield f"the host address {rule} (got {settings.host_address!r})"
+    if settings.ttl_s is not None and (errors := number_rules.ttl(round(settings.ttl_s * 1000))):
+        yield field_errors.summary(errors)
+    if errors := name_rules.name(settings.namespace, "namespace"):
+        yield field_errors.summary(errors)
+    if len(settings.host) > limits.META_VALUE_CHARS_MAX:
+        yield f"the host name must have 1..{limits.META_VALUE_CHARS_MAX} characters"
 
 
 @click.command(
@@ -96,16 +115,19 @@ def track(
     host_address: str,
     servers: Sequence[str],
     token_file: Path | None,
-    **flags: Any,
+    log_format: str,
+    log_level: str,
+    **flags: Any,  # they have the names of their settings
 ) -> None:
     """Register Docker and Podman containers by their labels.
 
     Containers are deregistered as soon as they exit. With --compose or --registrator, they need no labels.
     """
-    from discovery.containers.tracker import main  # imported late, so that other commands start without aiohttp
+    from discovery.client.async_http import AsyncClient  # imported late, so that other commands start without aiohttp
+    from discovery.containers.tracker import main
 
     urls = tuple(_parse("--engine", engine_url, url) for text in engines for url in inputs.comma_list(text))
-    flags["log_level"] = _parse("--log-level", inputs.log_level, flags["log_level"])
+    log_level = _parse("--log-level", inputs.log_level, log_level)
     flags["listen"] = flags["listen"] and _parse("--listen", inputs.listen_address, flags["listen"])
     try:
         host_address = own_address.resolve(host_address, host_names=False)
@@ -113,25 +135,16 @@ def track(
         output.fail(
             f"--host-address {host_address!r} {error}", code=1 if isinstance(error, own_address.NoAddress) else 2
         )
-    token = options.credentials()
-    settings = TrackerSettings(
-        engines=urls,
-        servers=tuple(servers) or (DEFAULT_SERVER,),
-        host=host or default_host(),
-        host_address=host_address,
-        token=token if isinstance(token, str) else "",
-        jwt_file="" if isinstance(token, str) else str(token.file),
-        token_file=str(token_file or ""),
-        learns=True,
-        **flags,  # the other options have the names of their settings
-    )
-    if errors := validate_settings(settings):
+    settings = TrackerSettings(urls, host or default_host(), host_address, **flags)
+    if errors := list(_errors(settings)):
         raise click.UsageError("; ".join(errors))
-    log.setup(settings.log_format, settings.log_level, process="agent")
+    log.setup(log_format, log_level, process="agent")
 
     def ready() -> None:
         line = f"ready host={settings.host} engines={','.join(urls)}"
         sd_notify.Notifier().ready(line)
         click.echo(line)
 
-    sys.exit(main.run(settings, ready))
+    token = options.credentials(main.logger.warning)
+    client = AsyncClient(to_list(servers or [DEFAULT_SERVER], learns=True), token, str(token_file or ""))
+    main.run_until_signal(lambda stop: main.Tracker(settings, client, ready).run(stop))

@@ -13,10 +13,9 @@ deregistration never waits for another container's heartbeat. Each distinct serv
 
 from __future__ import annotations
 
-import heapq
-import itertools
 import logging
 import os
+import sched
 import selectors
 import signal
 import socket
@@ -52,49 +51,36 @@ class Scheduler(threading.Thread):
         super().__init__(name=name, daemon=True)
         self._action = action
         self._clients = clients
-        self._due: list[tuple[float, int, TrackedContainer]] = []
-        self._sequence = itertools.count()
-        self._condition = threading.Condition()
+        self._due = sched.scheduler()
+        self._woken = threading.Event()
         self._is_stopping = False
         self.start()
 
     def add(self, container: TrackedContainer, due_at: float = 0.0) -> None:
         """Schedule the action for a monotonic time. By default, it precedes all repetitions."""
-        with self._condition:
-            heapq.heappush(self._due, (due_at, next(self._sequence), container))
-            self._condition.notify()
+        self._due.enterabs(due_at, 0, self._perform, (container,))
+        self._woken.set()
 
     def stop(self) -> None:
         """End the thread after the action that is running."""
-        with self._condition:
-            self._is_stopping = True
-            self._condition.notify()
-
-    def _wait_next_due(self) -> TrackedContainer | None:
-        with self._condition:
-            while not self._is_stopping:
-                if not self._due:
-                    self._condition.wait()
-                    continue
-                due_at, _, container = self._due[0]
-                remaining_s = due_at - time.monotonic()
-                if remaining_s <= 0:
-                    heapq.heappop(self._due)
-                    return container
-                self._condition.wait(remaining_s)
-        return None
+        self._is_stopping = True
+        self._woken.set()
 
     def run(self) -> None:
         """Run due actions until :meth:`stop` is called."""
-        while container := self._wait_next_due():
-            try:
-                delay_s = self._action(container)
-            except Exception as error:  # a failure of one container must not stop the work for the others
-                container.log(f"{self.name} failed: {error!r}")
-                delay_s = ERROR_RETRY_S
-            if delay_s is not None:
-                self.add(container, time.monotonic() + delay_s)
+        while not self._is_stopping:
+            self._woken.wait(self._due.run(blocking=False))
+            self._woken.clear()
         self._clients.close()
+
+    def _perform(self, container: TrackedContainer) -> None:
+        try:
+            delay_s = None if self._is_stopping else self._action(container)
+        except Exception as error:  # a failure of one container must not stop the work for the others
+            container.log(f"{self.name} failed: {error!r}")
+            delay_s = ERROR_RETRY_S
+        if delay_s is not None:
+            self.add(container, time.monotonic() + delay_s)
 
 
 class Workers:

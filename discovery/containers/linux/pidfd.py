@@ -11,8 +11,10 @@ own. They are trusted only on positive evidence, because a socket can be a relay
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import fcntl
 import os
+import re
 import select
 import socket
 import struct
@@ -26,11 +28,11 @@ from discovery.system import syscalls
 _GET_INFO: Final = 0xC040FF0B  # _IOWR(0xFF, 11, struct pidfd_info), limited to the first 64 bytes
 _INFO: Final = struct.Struct("<QQ11Ii")  # mask, cgroup id, eleven process and user ids, exit code
 _INFO_EXIT: Final = 1 << 3
-_SIZE: Final = 64
 PID_REUSE_MARGIN_S: Final = 60.0  # allowance for clock steps between the engine's and the kernel's start times
 CGROUP_ROOT: Final = Path("/sys/fs/cgroup")
 _READ_BYTES: Final = 4096
 _PEER: Final = struct.Struct("3i")  # struct ucred
+_CONTAINER_CGROUP: Final = re.compile(r"(?m)[/-][0-9a-f]{64}(\.scope)?(/|$)")  # a component ends in a container id
 _ENGINE_PROGRAMS: Final = frozenset({"dockerd", "podman"})
 
 
@@ -74,7 +76,7 @@ def _proc_directory(fd: int) -> Path:
 
 
 def _status_of_reaped(fd: int) -> int | None:
-    buffer = bytearray(_INFO.pack(_INFO_EXIT, *[0] * 13).ljust(_SIZE, b"\0"))
+    buffer = bytearray(_INFO.pack(_INFO_EXIT, *[0] * 13))
     try:
         fcntl.ioctl(fd, _GET_INFO, buffer)
     except OSError:
@@ -95,12 +97,8 @@ def is_pid_reused(pid: int, id: str, started_at: str) -> bool:
         container_start = datetime.fromisoformat(started_at).timestamp()
     except (OSError, ValueError):
         return False
-    groups = [line.split(":", 2)[2] for line in text.splitlines() if line.count(":") >= 2]
-    return (
-        process_start > container_start + PID_REUSE_MARGIN_S
-        and id not in text
-        and any(_is_container_cgroup(group) for group in groups)
-    )
+    is_later = process_start > container_start + PID_REUSE_MARGIN_S
+    return is_later and id not in text and _CONTAINER_CGROUP.search(text) is not None
 
 
 def _start_timestamp(pid: int) -> float:
@@ -108,15 +106,6 @@ def _start_timestamp(pid: int) -> float:
     ticks = _stat_field(Path(f"/proc/{pid}"), 22)
     boot = next(line for line in Path("/proc/stat").read_text().splitlines() if line.startswith("btime "))
     return int(boot.split()[1]) + ticks / os.sysconf("SC_CLK_TCK")
-
-
-def _is_container_cgroup(group: str) -> bool:
-    """Return whether a component of a cgroup path ends in a container id (64 hex digits)."""
-    for part in group.split("/"):
-        word = part.removesuffix(".scope").rpartition("-")[2]
-        if len(word) == 64 and all(letter in "0123456789abcdef" for letter in word):
-            return True
-    return False
 
 
 def _has_exited(fd: int) -> bool:
@@ -195,15 +184,10 @@ class OomKillCounter:
 
 
 def _open_counter(pid: int) -> int:
-    try:
-        groups = Path(f"/proc/{pid}/cgroup").read_text()
-    except OSError:
-        return -1
-    for path in counter_paths(groups):
-        try:
-            return os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-        except OSError:
-            continue
+    with contextlib.suppress(OSError):
+        for path in counter_paths(Path(f"/proc/{pid}/cgroup").read_text()):
+            with contextlib.suppress(OSError):
+                return os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     return -1
 
 

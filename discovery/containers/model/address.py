@@ -178,27 +178,19 @@ def _network_endpoint(container: Container, spec: ServiceSpec, options: Options)
         return network
     if not (addresses := _addresses(network)):
         return FieldError(f"{PREFIX}network", "names a network on which the container has no address", network.name)
-    if spec.network is None and network.name != options.network and _subnet(network, options):
+    if spec.network is None and network.name != options.network and network.subnet:
         ordered = [network, *(other for other in container.networks if not other.ingress)]
-        subnets = {ip: name for each in ordered if (name := _subnet(each, options)) for ip in _addresses(each)}
+        subnets = {ip: subnet for each in ordered if (subnet := each.subnet) for ip in _addresses(each)}
         if len(subnets) > len(addresses):
             addresses = tuple(subnets)[: limits.ADDRESSES_PER_INSTANCE_MAX]
-            return Endpoint(addresses, spec.ports, networks=tuple(subnets[address] for address in addresses))
+            names = tuple(subnet_name(options.host, subnets[address]) for address in addresses)
+            return Endpoint(addresses, spec.ports, networks=names)
     return Endpoint(addresses, spec.ports)
 
 
 def _addresses(network: Network) -> tuple[str, ...]:
     candidates = (address_rules.canonical_address(address) for address in (network.ipv4, network.ipv6) if address)
     return tuple(address for address in candidates if address_rules.address_rule(address) is None)
-
-
-def _subnet(network: Network, options: Options) -> str:
-    """Return the name of a network in the registry, or an empty string if the engine reports no valid subnet."""
-    try:
-        cidr = ipaddress.ip_network((network.ipv4 or network.ipv6, network.prefix_length), strict=False)
-    except ValueError:
-        return ""
-    return subnet_name(options.host, cidr) if cidr.prefixlen else ""
 
 
 def _select_network(container: Container, spec: ServiceSpec, options: Options) -> Network | FieldError:

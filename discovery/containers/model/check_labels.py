@@ -1,15 +1,6 @@
 """Parse the ``discovery.check.`` labels, which follow the ``--check-*`` options of ``discovery register``. No I/O.
 
-::
-
-    discovery.check.http=8080/healthz    [PORT][/PATH]; PORT is a number or a name  [the service's only TCP port]
-    discovery.check.https=/healthz
-    discovery.check.tcp=5432
-    discovery.check.grpc=9000/orders     [PORT][/SERVICE]
-    discovery.check.http=off             no such check, although the image or the common labels define one
-    discovery.check.interval=5s          an option, for all checks that it applies to
-
-A label never names the host to probe, because it can come from the image.
+docs/reference/containers.md lists them. A label never names the host to probe, because it can come from the image.
 """
 
 from __future__ import annotations

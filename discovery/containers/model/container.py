@@ -7,6 +7,7 @@ controls the response. A field that is missing or has the wrong type is therefor
 from __future__ import annotations
 
 import contextlib
+import ipaddress
 import re
 import signal
 from collections.abc import Mapping, Sequence
@@ -50,6 +51,15 @@ class Network(msgspec.Struct, frozen=True):
     ingress: bool = False
     prefix_length: int = 0
     aliases: tuple[str, ...] = ()
+
+    @property
+    def subnet(self) -> ipaddress.IPv4Network | ipaddress.IPv6Network | None:
+        """The subnet of the container's address, if the engine reports a valid one. A stopped container has none."""
+        try:
+            subnet = ipaddress.ip_network((self.ipv4 or self.ipv6, self.prefix_length), strict=False)
+        except ValueError:
+            return None
+        return subnet if subnet.prefixlen else None
 
 
 class EngineNetwork(msgspec.Struct, frozen=True):

@@ -1,28 +1,6 @@
 """Parse the ``discovery.`` labels. Engine labels, OCI annotations and CNI settings all use this syntax. No I/O.
 
-::
-
-    discovery.service=web            the service name; a container without it is ignored
-    discovery.namespace=shop         [default]
-    discovery.id=web-0               [chosen by the caller: the container's name or id]
-    discovery.port.http=8080         a named port; write 53/udp for another protocol
-    discovery.port=8080,9000/udp     unnamed ports
-    discovery.ttl=10s                lease TTL: seconds, 10s, 1m30s  [the service's or registry's default]
-    discovery.hostname=web-0         the instance's DNS label under the service name
-    discovery.weight=10  discovery.priority=0  discovery.dns_ttl=5
-    discovery.locality=eu-west/a     REGION or REGION/ZONE  [that of the container's host]
-    discovery.host=h4                the agent on the container's host  [the agent that takes the registration]
-    discovery.tags=v2,canary
-    discovery.meta.version=2.1
-    discovery.network=front          the network whose addresses are registered
-    discovery.address=10.0.0.7       comma-separated addresses that replace the detected ones; or "host" (the
-                                     host's address); or "published" (the host's address and published ports)
-    discovery.health=ignore          the engine's health check does not affect readiness  [require]
-    discovery.check.http=/healthz    a check that the tracker runs; see :mod:`.check_labels`
-    discovery.overlay=false          keep the container out of the overlay  [true]
-    discovery.open_to=proxy          other projects that may call every port of a private container; * for all
-
-:mod:`discovery.containers.model.services` splits the labels of a container with several services.
+docs/reference/containers.md lists them. :mod:`.services` splits the labels of a container with several services.
 
 Values are validated with :mod:`discovery.validation`, so the registry accepts whatever passes here. An unknown
 label with the ``discovery.`` prefix is an error, like an unknown field in the API.

@@ -6,8 +6,6 @@ of the same name must not answer. Running containers count too, because a query 
 
 from __future__ import annotations
 
-import contextlib
-import ipaddress
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from typing import Final
@@ -70,8 +68,6 @@ def subnets_in_use(containers: Iterable[Container]) -> dict[str, set[str]]:
     subnets: dict[str, set[str]] = defaultdict(set)
     for container in containers:
         for network in container.networks:
-            with contextlib.suppress(ValueError):  # a stopped container has no address
-                subnet = ipaddress.ip_network((network.ipv4 or network.ipv6, network.prefix_length), strict=False)
-                if subnet.prefixlen:
-                    subnets[network.name].add(str(subnet))
+            if subnet := network.subnet:
+                subnets[network.name].add(str(subnet))
     return subnets

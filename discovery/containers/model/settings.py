@@ -10,22 +10,16 @@ class TrackerSettings(msgspec.Struct, frozen=True, omit_defaults=True):
 
     Args:
         engines: the engine URLs, such as ``unix:///var/run/docker.sock`` or ``tcp://proxy:2375``.
-        servers: the node URLs.
         host: the name that identifies this host in registrations.
         host_address: the address registered for host networking and published ports.
         network: the preferred container network.
         namespace: the default for containers without a namespace label.
         ttl_s: the default for containers without a TTL label; ``None`` uses the registry's default.
         listen: ``HOST:PORT`` for ``/metrics``, ``/healthz`` and ``/events``; empty disables the listener.
-        token: the bearer token for the servers.
-        token_file: a file with the token. It is read for every request, so the token can be rotated.
-        jwt_file: a file with a JWT to log in with, in place of a token.
         compose: whether Compose services are registered without labels.
         registrator: whether Registrator's variables and labels are read.
         registrator_internal: the same, with exposed ports and container addresses instead of published ones.
-        learns: whether it learns the members.
         registrator_strict: like ``registrator``, and no service is registered without its check.
-        ca_file: the certificates to trust, in place of ``DISCOVERY_CA_FILE``.
         overlay: the range of the overlay; empty without one.
         agent: the name of the daemon, for the overlay.
         dns_listen: the DNS addresses of the daemon, which containers should use.
@@ -33,24 +27,16 @@ class TrackerSettings(msgspec.Struct, frozen=True, omit_defaults=True):
     """
 
     engines: tuple[str, ...]
-    servers: tuple[str, ...]
     host: str
     host_address: str = ""
     network: str = ""
     namespace: str = "default"
     ttl_s: float | None = None
     listen: str = ""
-    token: str = ""
-    token_file: str = ""
-    log_format: str = "text"
-    log_level: str = "info"
     compose: bool = False
     registrator: bool = False
     registrator_internal: bool = False
-    learns: bool = False
     registrator_strict: bool = False
-    ca_file: str = ""
-    jwt_file: str = ""
     overlay: str = ""
     agent: str = ""
     overlay_public: bool = False

@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import ipaddress
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 from typing import Final
 
 from msgspec.structs import replace
@@ -27,57 +28,61 @@ from discovery.retry.backoff import retry_delay_s
 from discovery.system import resources
 
 _STARTING_DELAY_S_MAX: Final = 30.0
-_Subject = tuple[str, Check]
-"""The start time of a container, and one of its checks."""
+
+
+@dataclass
+class _Probe:
+    """One check of one run of a container."""
+
+    task: asyncio.Task[None]
+    passes: bool | None = None  # the published result
+    has_just_failed: bool = False  # it counted as passing at its last, failed probe
 
 
 class ClaimChecker:
     """The checks of one engine's containers. ``host`` is the tracker's name in ``User-Agent``."""
 
     def __init__(self, sink: ClaimSink, host: str, telemetry: Telemetry, tasks: TrackerTasks) -> None:
+        self.claims: Final[dict[str, tuple[Sequence[Claim], Cause]]] = {}
         self._sink: Final = sink
         self._prober: Final = Prober(host, Allowlist())
         self._telemetry: Final = telemetry
         self._tasks: Final = tasks
-        self._claims: dict[str, tuple[Sequence[Claim], Cause]] = {}
-        self._probes: dict[str, dict[_Subject, asyncio.Task[None]]] = {}
-        self._passing: dict[tuple[str, _Subject], bool] = {}
-        self._failed: set[tuple[str, _Subject]] = (
-            set()
-        )  # the checks that counted as passing at their last, failed probe
+        self._probes: dict[str, dict[tuple[str, Check], _Probe]] = {}  # by container, and its start and check
 
     def failing(self) -> Iterator[Key]:
         """Yield the instances that were passing a check until its last probe."""
-        for container, subject in self._failed:
-            claims, _ = self._claims[container]
-            yield from (claim.key for claim in claims if subject[1] in claim.checks)
+        for container, probes in self._probes.items():
+            failed = {check for (_, check), probe in probes.items() if probe.has_just_failed}
+            yield from (claim.key for claim in self.claims[container][0] if not failed.isdisjoint(claim.checks))
 
     def set_claims(self, container: str, claims: Sequence[Claim], cause: Cause) -> None:
         """Replace a container's claims, and start and stop its checks accordingly."""
         wanted = {(claim.started_at, check): claim for claim in claims for check in claim.checks}
-        running = self._probes.pop(container, {})
-        for subject in running.keys() - wanted.keys():
-            running.pop(subject).cancel()
-            self._passing.pop((container, subject), None)
-            self._failed.discard((container, subject))
-        for subject in wanted.keys() - running.keys():
-            running[subject] = self._tasks.spawn("checker", self._probe(wanted[subject], subject[1]))
-        self._claims.pop(container, None)
-        if running:
-            self._probes[container], self._claims[container] = running, (claims, cause)
-        self._publish(container, claims, cause)
+        probes = self._probes.pop(container, {})
+        for subject in probes.keys() - wanted.keys():
+            probes.pop(subject).task.cancel()
+        for subject in wanted.keys() - probes.keys():
+            probes[subject] = _Probe(self._tasks.spawn("checker", self._probe(wanted[subject], subject[1])))
+        if probes:
+            self._probes[container] = probes
+        self.claims[container] = claims, cause
+        self._publish(container)
+        if not claims:
+            del self.claims[container]
 
-    def _publish(self, container: str, claims: Sequence[Claim], cause: Cause) -> None:
+    def _publish(self, container: str) -> None:
+        claims, cause = self.claims[container]
         checked = []
         for claim in claims:
-            results = [self._passing.get((container, (claim.started_at, check))) for check in claim.checks]
+            results = [self._probes[container][claim.started_at, check].passes for check in claim.checks]
             if None not in results:
                 checked.append(claim if all(results) or claim.status != "ready" else replace(claim, status="not_ready"))
         self._sink.set_claims(container, checked, cause)
 
     async def _probe(self, claim: Claim, check: Check) -> None:
         """Probe at the check's interval, and more often while the application may still be starting."""
-        key = (claim.container, (claim.started_at, check))
+        probe = self._probes[claim.container][claim.started_at, check]
         interval_s = check.interval_ms / 1000
         # An image chooses its redirects, so they must not lead to another host, or to this host's ports on loopback.
         is_loopback = not is_host_name(check.target) and ipaddress.ip_address(check.target).is_loopback
@@ -100,21 +105,16 @@ class ClaimChecker:
             delay_s = retry_delay_s(attempts + 1, interval_s)
             is_starting = is_starting and not passes and delay_s < min(interval_s, _STARTING_DELAY_S_MAX)
 
-            published = self._passing.get(key)
             # The doubt outlasts the change of the status by one probe, so that the instance does not return in between.
-            if published and not passes:
-                self._failed.add(key)
-            else:
-                self._failed.discard(key)
-            contrary = 0 if passes == published else contrary + 1
+            probe.has_just_failed = bool(probe.passes) and not passes
+            contrary = 0 if passes == probe.passes else contrary + 1
             threshold = check.successes if passes else check.failures
-            if published is None or contrary >= threshold:
+            if probe.passes is None or contrary >= threshold:
                 contrary = 0
-                self._passing[key] = passes
-                self._publish(claim.container, *self._claims[claim.container])
+                probe.passes = passes
+                self._publish(claim.container)
 
-            is_failing = not passes and not is_starting and not self._passing[key]
-            if is_failing:
+            if not (passes or is_starting or probe.passes):
                 reason = result.error or f"status {result.http_status}"
                 message = f"{claim.key[1]} is not ready, because its {check.type} check failed: {reason}"
                 self._telemetry.container_warning(claim.container, claim.name, message)

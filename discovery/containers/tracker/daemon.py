@@ -17,8 +17,7 @@ from discovery.containers.model.messages import Doubts, Greeting, Status
 logger: Final = logging.getLogger(__name__)
 
 RECONNECT_S: Final = 0.1
-RECONNECT_S_MAX: Final = 1.0  # after a minute without a daemon
-_PROMPT_ATTEMPTS: Final = 600
+_QUIET_ATTEMPTS: Final = 600  # a minute
 
 
 class Daemon:
@@ -30,8 +29,8 @@ class Daemon:
     Attributes:
         client: uses its API through a socket, so it needs neither the daemon's certificates nor its files.
         greeting: the first one. The process starts from it.
-        on_greeting: called for each later one, which means that the daemon has restarted.
-        is_greeted: whether the daemon is connected now.
+        on_greeting: called for each one with the same settings, as after a restart of the daemon.
+        is_greeted: whether such a daemon is connected now.
     """
 
     def __init__(self, directory: Path, on_new_settings: Callable[[], None]) -> None:
@@ -47,12 +46,13 @@ class Daemon:
 
     def _greeted(self, greeting: Greeting) -> None:
         self.client.token = greeting.token
-        self.is_greeted = True
         if not self.greeting.done():
             self.greeting.set_result(greeting)
-            return
-        self.on_greeting()
-        if greeting.settings != self.greeting.result().settings:
+        # A status that rests on the old settings would release the daemon's DNS.
+        self.is_greeted = greeting.settings == self.greeting.result().settings
+        if self.is_greeted:
+            self.on_greeting()
+        else:
             self._on_new_settings()
 
     async def run(self) -> None:
@@ -63,7 +63,7 @@ class Daemon:
             with contextlib.suppress(OSError):
                 await self.link.serve(*await asyncio.open_unix_connection(self._path))
                 failures = 0
-            if failures == _PROMPT_ATTEMPTS:
+            if failures == _QUIET_ATTEMPTS:
                 logger.warning(
                     "cannot reach the daemon; start it or, if it is an older release, run: discovery upgrade"
                 )
@@ -71,4 +71,4 @@ class Daemon:
             self.is_greeted = False
             self.link.withdraw(Status)
             self.link.withdraw(Doubts)
-            await asyncio.sleep(RECONNECT_S if failures < _PROMPT_ATTEMPTS else RECONNECT_S_MAX)
+            await asyncio.sleep(RECONNECT_S)

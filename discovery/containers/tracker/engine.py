@@ -14,8 +14,7 @@ import json
 import os
 import stat
 from collections.abc import AsyncIterator, Mapping
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from types import TracebackType
+from contextlib import asynccontextmanager
 from typing import Any, Final, Self
 
 import aiohttp
@@ -141,9 +140,7 @@ class Engine:
         self._docker.docker_host = f"{_UNIX}localhost" if self.is_socket else f"http://{self.url.removeprefix(_TCP)}"
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
         await self._client.session.close()
 
     async def _before_connecting(self, *_: object) -> None:
@@ -155,11 +152,19 @@ class Engine:
         assert self._docker is not None
         return self._docker
 
+    @asynccontextmanager
+    async def _get(self, path: str, **options: Any) -> AsyncIterator[aiohttp.ClientResponse]:
+        """Send a request that aiodocker lacks. Errors in the block become :class:`EngineUnavailable` too."""
+        async with (
+            _translate_errors(),
+            self._client.session.get(self._client.docker_host + path, **options) as response,
+        ):
+            yield response
+
     async def ping(self) -> None:
         """Check that the engine responds. Raises :class:`EngineUnavailable`."""
-        async with _translate_errors(), self._client.session.get(f"{self._client.docker_host}/_ping") as response:
-            if response.status != 200:
-                raise EngineUnavailable(f"ping failed with status {response.status}")
+        async with self._get("/_ping") as response:
+            _require_success(response, "ping")
 
     async def version(self) -> str:
         """Return the engine's name and version, and negotiate the API version. Raises :class:`EngineUnavailable`."""
@@ -172,12 +177,10 @@ class Engine:
             raise
 
     async def _request_version(self) -> str:
-        docker = self._client
-        async with _translate_errors(), self._get_slow("/version") as response:
-            if response.status != 200:
-                raise EngineUnavailable(f"the request for the version failed with status {response.status}")
+        async with self._get("/version", timeout=aiohttp.ClientTimeout(total=VERSION_TIMEOUT_S)) as response:
+            _require_success(response, "the request for the version")
             info = await response.json()
-            docker.api_version = f"v{info['ApiVersion']}"
+            self._client.api_version = f"v{info['ApiVersion']}"
             components = info.get("Components") or [{}]
             name = str(components[0].get("Name", "engine"))
             version = str(info.get("Version", ""))
@@ -191,14 +194,10 @@ class Engine:
             return self.release
         is_podman = self.release.product == "Podman"
         path = f"{_LIBPOD}/info" if is_podman else f"/{self._client.api_version}/info"
-        async with _translate_errors(), self._get_slow(path) as response:
+        async with self._get(path, timeout=aiohttp.ClientTimeout(total=VERSION_TIMEOUT_S)) as response:
             if response.status != 200:  # a socket proxy may refuse it
                 return self.release
             return self.release._replace(backend=_backend(await response.json(), is_podman=is_podman))
-
-    def _get_slow(self, path: str) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
-        timeout = aiohttp.ClientTimeout(total=VERSION_TIMEOUT_S)
-        return self._client.session.get(f"{self._client.docker_host}{path}", timeout=timeout)
 
     @asynccontextmanager
     async def events(self) -> AsyncIterator[AsyncIterator[Event]]:
@@ -215,8 +214,7 @@ class Engine:
         async with _translate_errors():
             response = await docker.session.get(url, params={"stream": "true"}, timeout=timeout)
         try:
-            if response.status != 200:
-                raise EngineUnavailable(f"event subscription failed with status {response.status}")
+            _require_success(response, "event subscription")
             yield _read_events(response)
         finally:
             response.close()
@@ -288,18 +286,13 @@ class Engine:
 
         Only Podman's own API tells that. The result is false if it is closed, or if the container is gone.
         """
-        url = f"{self._client.docker_host}{_LIBPOD}/containers/{id}/json"
-        async with _translate_errors(), self._client.session.get(url) as response:
-            if response.status != 200:
-                return False
-            inspection = await response.json()
-            return inspection["State"].get("StoppedByUser") is True
+        async with self._get(f"{_LIBPOD}/containers/{id}/json") as response:
+            return response.status == 200 and (await response.json())["State"].get("StoppedByUser") is True
 
     async def past_network_events(self) -> AsyncIterator[Event]:
         """Yield the network events in Podman's log. Raises :class:`EngineUnavailable`."""
-        url = f"{self._client.docker_host}/{self._client.api_version}/events"
         query = {"stream": "false", "since": "1", "filters": json.dumps({"type": ["network"]})}
-        async with _translate_errors(), self._client.session.get(url, params=query) as response:
+        async with self._get(f"/{self._client.api_version}/events", params=query) as response:
             async for event in _read_events(response):
                 yield event
 
@@ -308,6 +301,11 @@ class Engine:
         self._ingress_networks = None
         async with _translate_errors():
             return [_summary(entry) for entry in await self._client.containers.list(all=True)]
+
+
+def _require_success(response: aiohttp.ClientResponse, request: str) -> None:
+    if response.status != 200:
+        raise EngineUnavailable(f"{request} failed with status {response.status}")
 
 
 def _backend(info: Any, *, is_podman: bool) -> str:

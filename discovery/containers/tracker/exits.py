@@ -11,7 +11,7 @@ import collections.abc
 import contextlib
 import signal
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final
 
 from discovery.containers.linux import pidfd
 from discovery.containers.model.container import Container
@@ -27,13 +27,6 @@ EXIT_CODE_TIMEOUT_S: Final = 0.03  # the kernel may not report the exit code unt
 EXIT_STATE_TIMEOUT_S: Final = 0.04  # the longest that a deregistration waits for the engine to report the cause
 POLL_S: Final = 0.003
 SIGKILL_EXIT_CODE: Final = 128 + signal.SIGKILL
-
-
-class _Drain(NamedTuple):
-    """A run of a container that got its stop signal, and the event loop time at which its draining ends."""
-
-    incarnation: tuple[str, int]
-    until: float
 
 
 class ExitCauses(Reader):
@@ -57,7 +50,7 @@ class ExitCauses(Reader):
         self._start_task = partial(tasks.spawn, "exits")
         self._running = running
         self._watched = watched
-        self._drains: dict[str, _Drain] = {}
+        self._drains: dict[str, tuple[tuple[str, int], float]] = {}  # the run, and when its draining ends
         self._stopped: set[str] = set()  # running containers that the engine has stopped on request
         self._killed: dict[str, None] = {}  # containers whose last run was killed, oldest first
         self._oom: set[str] = set()  # containers whose last run was out of memory
@@ -66,14 +59,12 @@ class ExitCauses(Reader):
     def start_draining(self, container: Container) -> None:
         """Note that a container has got its stop signal."""
         until = asyncio.get_running_loop().time() + max(DRAIN_S_MIN, container.stop_timeout_s)
-        self._drains[container.id] = _Drain(container.incarnation, until)
+        self._drains[container.id] = container.incarnation, until
 
     def is_draining(self, container: Container, grace_s: float = 0.0) -> bool:
         """Return whether this run of the container is draining, or was until less than ``grace_s`` ago."""
-        drain = self._drains.get(container.id)
-        if drain is None or drain.incarnation != container.incarnation:
-            return False
-        return asyncio.get_running_loop().time() < drain.until + grace_s
+        incarnation, until = self._drains.get(container.id, (None, 0.0))
+        return incarnation == container.incarnation and asyncio.get_running_loop().time() < until + grace_s
 
     def note_new_run(self, id: str) -> None:
         """Forget what has happened to a container's previous run."""
@@ -117,11 +108,10 @@ class ExitCauses(Reader):
     def _note_kill(self, id: str) -> None:
         self._killed[id] = None
         if len(self._killed) > CRASHES_MAX:
-            oldest = next(iter(self._killed))
-            del self._killed[oldest]
+            del self._killed[next(iter(self._killed))]
 
     async def _ask_podman_about_stop(self, id: str) -> None:
-        with self._inventory.resync_on_error(id):
+        with contextlib.suppress(EngineUnavailable):  # the exit then counts as a crash
             if await self._inventory.engine.was_stopped_by_user(id):
                 self._on_planned_stop(id)
 
@@ -145,23 +135,17 @@ class ExitCauses(Reader):
             code = await _wait_for_exit_code(watch)
         if not _may_be_oom_kill(code):
             return code, False
-        oom = bool(oom_kills) or container.id in self._oom
-        is_cause_known = oom or oom_kills is not None
-        if code is not None and is_cause_known:
-            return code, oom
-
-        inspection = await self._wait_for_exit_state(container)
-        if inspection is not None:
+        oom = bool(oom_kills)
+        is_known = code is not None and (oom_kills is not None or container.id in self._oom)
+        if not is_known and (inspection := await self._wait_for_exit_state(container)):
             oom = oom or inspection.oom_killed
-            if code is None:
-                code = inspection.exit_code
-        if _may_be_oom_kill(code) and container.id in self._oom:  # the "oom" event may have arrived in the meantime
-            oom = True
-        return code, oom
+            code = inspection.exit_code if code is None else code
+        # The "oom" event may have arrived in the meantime.
+        return code, oom or (_may_be_oom_kill(code) and container.id in self._oom)
 
     async def _wait_for_exit_state(self, container: Container) -> Container | None:
         """Poll the engine until it reports the container as stopped. Return ``None`` on timeout or error."""
-        try:
+        with contextlib.suppress(TimeoutError, EngineUnavailable):
             async with asyncio.timeout(EXIT_STATE_TIMEOUT_S):
                 while (inspection := await self._inventory.engine.inspect(container.id)) is not None:
                     if inspection.started_at != container.started_at:  # it has restarted
@@ -169,8 +153,6 @@ class ExitCauses(Reader):
                     if not inspection.alive:
                         return inspection
                     await asyncio.sleep(POLL_S)
-        except (TimeoutError, EngineUnavailable):
-            pass
         return None
 
     def conclude(self, container: Container, code: int | None, *, oom: bool) -> Cause:

@@ -55,7 +55,7 @@ class HangWatch:
         """Yield a condition if the kernel withholds the containers' sockets."""
         if self._error:
             what = f"cannot read the sockets of its containers ({self._error}), so one that hangs keeps getting calls"
-            yield Condition("ports", what, "let the daemon read /proc/PID/net of other users' processes", "advice")
+            yield Condition("ports", what, "let its tracker read /proc/PID/net of other users' processes", "advice")
 
     async def run(self, report: Callable[[Doubts], None]) -> None:
         """Report the doubts in each round in which there are any, and once when they have ended."""

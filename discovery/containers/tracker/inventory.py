@@ -8,12 +8,11 @@ keeps its last known state.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import itertools
 import logging
 import math
 import random
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Mapping
 from functools import partial
 from typing import Final
 
@@ -104,8 +103,7 @@ class Inventory:
         self._engine_name = ""
         self._failures = 0  # consecutive failures of the connection
         self._networks_outdated = asyncio.Event()
-        self._inspecting: set[str] = set()
-        self._reinspect: set[str] = set()  # containers that had an event during their inspection
+        self._inspecting: dict[str, bool] = {}  # whether each of these containers needs another inspection
         self._sequence = itertools.count()
         self._last_applied: dict[str, int] = {}  # the sequence number of each container's latest inspection
         self._resync_requested = asyncio.Event()
@@ -160,7 +158,7 @@ class Inventory:
         async with self.engine.events() as events:
             subscribed.set_result(None)
             async for event in events:
-                self._telemetry.engine_event(self.engine.path)
+                self._telemetry.events.labels(self.engine.path).inc()
                 for reader in self.readers:
                     reader.on_event(event)
                 self._on_event(event)
@@ -211,22 +209,15 @@ class Inventory:
 
     def schedule_inspection(self, id: str) -> None:
         """Inspect a container in the background. If an inspection is in flight, inspect again after it."""
-        if id in self._inspecting:
-            self._reinspect.add(id)
-        else:
-            self._inspecting.add(id)
+        if id not in self._inspecting:
             self._start_task(self._inspect_until_stable(id))
+        self._inspecting[id] = True
 
     async def _inspect_until_stable(self, id: str) -> None:
-        try:
-            with self.resync_on_error(id):
-                while True:
-                    self._reinspect.discard(id)
-                    await self._inspect(id)
-                    if id not in self._reinspect:
-                        return
-        finally:
-            self._inspecting.discard(id)
+        while self._inspecting[id]:
+            self._inspecting[id] = False
+            await self._inspect_or_resync(id)
+        del self._inspecting[id]
 
     async def _poll_health_result(self, check: Event) -> None:
         """Poll until the result of a finished health check is available.
@@ -234,21 +225,16 @@ class Inventory:
         Podman before 4.7 emits the events for a health check before it writes the result, and emits none afterward.
         Every command run in the container ends with the same ``exec_died`` event, so some polls find no new result.
         """
-        with self.resync_on_error(check.id):
-            for delay_s in HEALTH_POLL_DELAYS_S:
-                await asyncio.sleep(delay_s)
-                await self._inspect(check.id)
-                container = self.containers.get(check.id)
-                if container is None or not container.alive:
-                    return
-                if not container.health or container.checked_at >= check.at:
-                    return
+        for delay_s in HEALTH_POLL_DELAYS_S:
+            await asyncio.sleep(delay_s)
+            await self._inspect_or_resync(check.id)
+            container = self.containers.get(check.id)
+            if container is None or not (container.alive and container.health) or container.checked_at >= check.at:
+                return
 
-    @contextlib.contextmanager
-    def resync_on_error(self, id: str) -> Iterator[None]:
-        """Request a resync if the inspection in the block fails."""
+    async def _inspect_or_resync(self, id: str) -> None:
         try:
-            yield
+            await self._inspect(id)
         except EngineUnavailable as error:
             logger.debug("cannot inspect container %s: %s", id[:12], error)
             self.request_resync()
@@ -301,6 +287,7 @@ class Inventory:
         has_succeeded = await self._inspect_all(ids)
 
         self.synced = True
+        self._telemetry.listings.labels(self.engine.path).inc()
         self.refresh_networks()
         for reader in self.readers:
             reader.on_resync()
@@ -314,7 +301,7 @@ class Inventory:
         self.is_complete = True
         self.refresh_networks()
 
-        present = {entry.id for entry in listed} | self.containers.keys() | self._inspecting
+        present = {entry.id for entry in listed} | self.containers.keys() | self._inspecting.keys()
         for id in self._last_applied.keys() - present:
             del self._last_applied[id]
         self._incomplete_resyncs = 0 if has_succeeded else self._incomplete_resyncs + 1

@@ -1,7 +1,7 @@
 """The container process: one watcher per engine, the reconciler, a small HTTP listener, and optionally the network.
 
 On shutdown the tracker renews its leases and deregisters nothing. The next tracker adopts the registrations, and if
-none starts, the leases expire. An exception in any task terminates the process, so that its supervisor restarts it.
+none starts, the leases expire. An exception in any task terminates the process.
 """
 
 from __future__ import annotations
@@ -11,18 +11,16 @@ import contextlib
 import logging
 import signal
 import socket
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from itertools import chain
 from pathlib import Path
-from typing import Any, Final, Protocol
+from typing import Final, Protocol
 
 from aiohttp import web
 
 from discovery import conditions
 from discovery.client.async_http import AsyncClient
-from discovery.client.login import Login
-from discovery.client.servers import to_list
 from discovery.containers.link import short_path
 from discovery.containers.model import address, desired, resolvers
 from discovery.containers.model.container import Container
@@ -34,13 +32,12 @@ from discovery.containers.tracker.hangs import HangWatch
 from discovery.containers.tracker.inventory import Inventory
 from discovery.containers.tracker.name_watcher import NameBoard, NameWatcher
 from discovery.containers.tracker.plan import ClaimSink
-from discovery.containers.tracker.reconciler import Reconciler, backoff_s, describe_error
+from discovery.containers.tracker.reconciler import Reconciler, backoff_s
 from discovery.containers.tracker.registrar import REGISTRY_ERRORS
 from discovery.containers.tracker.resolver_watcher import ResolverWatcher
 from discovery.containers.tracker.tasks import TrackerTasks
 from discovery.containers.tracker.telemetry import Telemetry
 from discovery.containers.tracker.watcher import EngineWatcher
-from discovery.security import client_tls
 from discovery.system import listener, process, resources
 from discovery.system.tasks import wait_for_event
 from discovery.traffic.hosts import OVERLAY_INTERFACE
@@ -67,11 +64,10 @@ class Network(Protocol):
         has_started: whether it has tried to install the rules once.
     """
 
-    @property
-    def sink(self) -> ClaimSink: ...
+    has_started: bool
 
     @property
-    def has_started(self) -> bool: ...
+    def sink(self) -> ClaimSink: ...
 
     def follow(self, watcher: EngineWatcher, on_rules: Callable[[], None]) -> None:
         """Give an engine's containers their rules, and call ``on_rules`` when more of them have those."""
@@ -92,9 +88,6 @@ MakeNetwork = Callable[[Daemon, desired.Options, ClaimSink, TrackerTasks], Netwo
 class Tracker:
     """The container tracker. Create it inside a running event loop.
 
-    Attributes:
-        listen_address: the host and port of the HTTP listener, once it is bound.
-
     Args:
         ready: called once, after the first resync of every engine.
         daemon: the one that it belongs to, which has greeted it.
@@ -103,6 +96,7 @@ class Tracker:
     def __init__(
         self,
         settings: TrackerSettings,
+        client: AsyncClient,
         ready: Callable[[], None] = lambda: None,
         daemon: Daemon | None = None,
         make_network: MakeNetwork | None = None,
@@ -110,10 +104,12 @@ class Tracker:
         self._settings = settings
         self._ready = ready
         self._daemon = daemon
-        self._ready_reported = False
+        self._synced: list[EngineWatcher] = []
         self._swept_engines = 0
+        self._advice: Sequence[conditions.Condition] = ()
+        self._adoption_deadline = asyncio.get_running_loop().time() + ADOPTION_S_MAX
         self._telemetry = Telemetry()
-        self._client = _client_of(settings) if daemon is None else daemon.client
+        self._client = client
         self._tasks = TrackerTasks()
         self._reconciler = Reconciler(self._client, settings.host, self._telemetry, self._tasks, settings.environment)
         options = desired.Options(
@@ -123,8 +119,6 @@ class Tracker:
             None if settings.ttl_s is None else round(settings.ttl_s * 1000),
             Sources.of(settings),
         )
-        self.listen_address: tuple[str, int] | None = None
-        self._resynced = asyncio.Event()
         self._daemon_returned = asyncio.Event()
 
         self._network: Network | None = None
@@ -139,7 +133,7 @@ class Tracker:
         self._watchers = [self._create_watcher(url, options) for url in settings.engines]
         self._hangs = HangWatch(
             visible=lambda: chain.from_iterable(watcher.visible() for watcher in self._watchers),
-            failing=lambda: chain.from_iterable(watcher.failing() for watcher in self._watchers),
+            failing=lambda: chain.from_iterable(watcher.checker.failing() for watcher in self._watchers),
         )
 
     def _create_watcher(self, url: str, options: desired.Options) -> EngineWatcher:
@@ -159,76 +153,59 @@ class Tracker:
 
     async def run(self, stop: asyncio.Event) -> None:
         """Run until ``stop`` is set."""
-        async with self._client:
-            runner = await self._listen()
-            try:
-                await self._run_tasks(stop)
+        jobs = [self._tasks.wait_for_failure, self._reconciler.run_heartbeats, self._sweep]
+        jobs += [watcher.inventory.run for watcher in self._watchers]
+        if self._daemon is not None:
+            jobs += [partial(self._report, self._daemon), partial(self._hangs.run, self._daemon.link.send)]
+
+        async with self._client, contextlib.AsyncExitStack() as stack:
+            for part in (*self._watchers, self._tasks):
+                stack.callback(part.close)
+            if self._settings.listen:
+                await self._listen(self._settings.listen, stack)
+            async with asyncio.TaskGroup() as group:
+                tasks = [group.create_task(job()) for job in jobs]
+                await stop.wait()
+                await self._finish_adoption()
+                if self._network is not None:
+                    await self._network.finish()  # the exit has to wait for `nft`, but the leases must not
                 await self._reconciler.renew_last()
-            finally:
-                self._tasks.close()
-                for watcher in self._watchers:
-                    watcher.close()
-                if runner is not None:
-                    await runner.cleanup()
+                for task in tasks:
+                    task.cancel()
         logger.info("tracker stopped; registrations remain until their leases expire or a tracker restarts")
-
-    async def _run_tasks(self, stop: asyncio.Event) -> None:
-        async with asyncio.TaskGroup() as group:
-            tasks = [group.create_task(watcher.inventory.run()) for watcher in self._watchers]
-            tasks.append(group.create_task(self._reconciler.run_heartbeats()))
-            tasks.append(group.create_task(self._sweep()))
-            tasks.append(group.create_task(self._sweep_predecessors()))
-            tasks.append(group.create_task(self._tasks.wait_for_failure()))
-            if self._daemon is not None:
-                tasks.append(group.create_task(self._report(self._daemon)))
-                tasks.append(group.create_task(self._hangs.run(self._daemon.link.send)))
-
-            adoption_deadline = asyncio.get_running_loop().time() + ADOPTION_S_MAX
-            await stop.wait()
-            if self._daemon is not None and self._daemon.is_greeted:
-                await self._finish_adoption(adoption_deadline)
-            if self._network is not None:
-                await self._network.finish()  # the exit has to wait for `nft`, but the leases must not
-            for task in tasks:
-                task.cancel()
 
     async def _answer_bye(self, daemon: Daemon) -> None:
         await self._reconciler.renew_last()
+        await self._finish_adoption()
         daemon.link.send(Bye())
 
-    async def _finish_adoption(self, deadline: float) -> None:
+    async def _finish_adoption(self) -> None:
         """Wait until the previous tracker's registrations are adopted, unless something prevents that.
 
         Otherwise, restarts of the daemon in quick succession would leave nobody to renew their leases.
         """
-        while asyncio.get_running_loop().time() < deadline:
-            has_adopted = all(watcher.inventory.synced for watcher in self._watchers) and self._reconciler.is_idle
-            has_no_engine = self._telemetry.unreachable_engines == len(self._watchers)
-            if has_adopted or has_no_engine:
-                return
-            await asyncio.sleep(ADOPTION_POLL_S)
+        if self._daemon is not None and self._daemon.is_greeted:
+            await _poll(lambda: self._are_all(len(self._synced)) and self._reconciler.is_idle, self._adoption_deadline)
 
-    async def _wait_for_current_addresses(self) -> None:
-        """Wait until the registrations have the addresses that each reachable engine reports, or for too long."""
-        deadline = asyncio.get_running_loop().time() + ADOPTION_S_MAX
-        while asyncio.get_running_loop().time() < deadline:
-            has_swept = self._swept_engines + self._telemetry.unreachable_engines >= len(self._watchers)
-            has_rules = self._network is None or self._network.has_started
-            if has_swept and has_rules and not self._reconciler.may_have_old_addresses:
-                return
-            await asyncio.sleep(ADOPTION_POLL_S)
+    def _are_all(self, engines: int) -> bool:
+        """Return whether so many engines are all that can be reached."""
+        return engines + self._telemetry.unreachable_engines >= len(self._watchers)
+
+    def _has_current_addresses(self) -> bool:
+        has_rules = self._network is None or self._network.has_started
+        return self._are_all(self._swept_engines) and has_rules and not self._reconciler.may_have_old_addresses
 
     async def _report(self, daemon: Daemon) -> None:
         """Send the conditions to the daemon. A restarted daemon holds DNS queries until the first report."""
         while True:
             self._daemon_returned.clear()
             self._reconciler.hurry()
-            await self._wait_for_current_addresses()
+            await _poll(self._has_current_addresses, asyncio.get_running_loop().time() + ADOPTION_S_MAX)
             while not self._daemon_returned.is_set():
                 own = [*self._telemetry.conditions(), *self._hangs.conditions(), *resources.conditions()]
                 if daemon.is_greeted and (own or self._swept_engines):
                     flaws = (flaw for watcher in self._resolvers for flaw in watcher.flaws())
-                    raised = [*own, *self._network_conditions(), *resolvers.conditions(flaws)]
+                    raised = [*own, *self._network_conditions(), *self._advice, *resolvers.conditions(flaws)]
                     daemon.link.send(Status(conditions.bounded(raised)))
                 await wait_for_event(self._daemon_returned, REPORT_INTERVAL_S)
 
@@ -242,70 +219,47 @@ class Tracker:
         return (ABANDONED,)
 
     def _on_resync(self) -> None:
-        self._resynced.set()
-        if not self._ready_reported and all(watcher.inventory.synced for watcher in self._watchers):
-            self._ready_reported = True
-            self._ready()
+        synced = [watcher for watcher in self._watchers if watcher.inventory.synced]
+        if synced != self._synced:
+            self._synced = synced
+            self._reconciler.needs_sweep.set()
+            if synced == self._watchers:
+                self._ready()
 
     async def _sweep(self) -> None:
-        """Deregister containers that exited while no tracker was running.
-
-        Each engine is swept once its first resync has listed the running containers, and periodically after that.
-        """
-        swept: set[str] = set()
+        """Deregister containers that exited while no tracker was running, once their engine has listed the others."""
         failures = 0
+        await self._reconciler.needs_sweep.wait()
         while True:
-            synced = [watcher for watcher in self._watchers if watcher.inventory.synced]
-            paths = [watcher.inventory.engine.path for watcher in synced]
-            if not set(paths) - swept:
-                await self._wait_for_next_sweep(swept)
-                continue
+            self._reconciler.needs_sweep.clear()
+            synced = self._synced
+            engines = {watcher.inventory.engine.path: watcher.inventory for watcher in synced}
+            running = {container.short_id for watcher in synced for container in watcher.running.values()}
             try:
-                await self._reconciler.sweep(
-                    paths, [container.short_id for watcher in synced for container in watcher.running.values()]
-                )
+                await self._reconciler.sweep(engines, running)
                 self._telemetry.registry_reachable()  # without containers, no heartbeat would show it
-                swept.update(paths)
-                self._swept_engines = len(paths)
+                self._swept_engines = len(synced)
+                for previous in [each for each in self._reconciler.predecessors if each.own_engine in engines]:
+                    await self._reconciler.sweep_predecessor(previous, engines[previous.own_engine].is_running)
                 failures = 0
             except REGISTRY_ERRORS as error:
                 failures += 1
-                self._telemetry.registry_unreachable(describe_error(error))
-                await asyncio.sleep(backoff_s(failures))
-
-    async def _sweep_predecessors(self) -> None:
-        """Deregister exited containers that a previous tracker registered under another host name."""
-        watchers = {watcher.inventory.engine.path: watcher for watcher in self._watchers}
-        failures = 0
-        while True:
-            previous = await self._reconciler.predecessors.get()
-            try:
-                await self._reconciler.sweep_predecessor(previous, watchers[previous.own_engine].inventory.is_running)
-                failures = 0
-            except REGISTRY_ERRORS as error:
-                failures += 1
-                self._telemetry.registry_unreachable(describe_error(error))
-                await asyncio.sleep(backoff_s(failures))
-                self._reconciler.predecessors.put_nowait(previous)
-
-    async def _wait_for_next_sweep(self, swept: set[str]) -> None:
-        """Wait until another engine is synced or, if all have been swept, until the next periodic sweep."""
-        self._resynced.clear()
-        if len(swept) < len(self._watchers):
-            await self._resynced.wait()
-        else:
-            await asyncio.sleep(SWEEP_INTERVAL_S)
-            swept.clear()
+                self._reconciler.report_failure(error)
+            await wait_for_event(self._reconciler.needs_sweep, backoff_s(failures) if failures else SWEEP_INTERVAL_S)
 
     # HTTP listener
 
-    async def _listen(self) -> web.AppRunner | None:
-        if not self._settings.listen:
-            return None
+    async def _listen(self, where: str, stack: contextlib.AsyncExitStack) -> None:
         routes = {"/healthz": self._healthz, "/events": self._events}
-        runner = await listener.listen(self._settings.listen, self._telemetry.exposition, routes)
-        self.listen_address = runner.addresses[0][:2]
-        return runner
+        try:
+            runner = await listener.listen(where, self._telemetry.exposition, routes)
+            stack.push_async_callback(runner.cleanup)
+        except OSError as error:
+            if self._daemon is None:  # nothing else would tell its operator
+                raise
+            what = f"serves no metrics of its container tracker at {where}: {error.strerror}"
+            remedy = "set containers.listen to another port above 1023, and restart the daemon"
+            self._advice = [conditions.Condition("tracker", what, remedy, "advice")]
 
     async def _healthz(self, request: web.Request) -> web.Response:
         """Return 200 and a status summary. An unavailable engine is not a reason to restart the tracker."""
@@ -314,22 +268,16 @@ class Tracker:
             watcher.inventory.engine.path: {"listed": watcher.inventory.synced, "living": len(watcher.running)}
             for watcher in self._watchers
         }
-        return web.json_response(
-            {
-                "engines": engines,
-                "registered": len(self._reconciler.planner.registered),
-                "registry": self._client.reachable,
-            }
-        )
+        registered = len(self._reconciler.planner.registered)
+        return web.json_response({"engines": engines, "registered": registered, "registry": self._client.reachable})
 
     async def _events(self, request: web.Request) -> web.Response:
         return web.json_response({"events": list(self._telemetry.recent_events)})
 
 
-def _client_of(settings: TrackerSettings) -> AsyncClient:
-    servers = to_list(settings.servers, learns=settings.learns)
-    token = Login(Path(settings.jwt_file), logger.warning) if settings.jwt_file else settings.token
-    return AsyncClient(servers, token, settings.token_file, partial(client_tls.context, settings.ca_file))
+async def _poll(is_done: Callable[[], bool], deadline: float) -> None:
+    while not is_done() and asyncio.get_running_loop().time() < deadline:  # noqa: ASYNC110 - no single event tells
+        await asyncio.sleep(ADOPTION_POLL_S)
 
 
 def _stop_on_signals() -> asyncio.Event:
@@ -340,24 +288,12 @@ def _stop_on_signals() -> asyncio.Event:
     return stop
 
 
-def run(settings: TrackerSettings, ready: Callable[[], None] = lambda: None) -> int:
-    """Run a tracker without a daemon until SIGTERM or SIGINT, and return its exit code."""
+def run_until_signal(job: Callable[[asyncio.Event], Awaitable[None]]) -> None:
+    """Run a tracker, and pass it an event that SIGTERM or SIGINT sets."""
     process.raise_file_limit()  # two descriptors per container
 
     async def main() -> None:
-        await Tracker(settings, ready).run(_stop_on_signals())
-
-    with contextlib.suppress(KeyboardInterrupt):
-        asyncio.run(main())
-    return 0
-
-
-def run_for_daemon(directory: Path) -> None:
-    """Run the tracker of the daemon whose sockets are in a directory, until a signal or until its settings change."""
-    process.raise_file_limit()
-
-    async def main() -> None:
-        await serve(directory, _stop_on_signals())
+        await job(_stop_on_signals())
 
     with contextlib.suppress(KeyboardInterrupt):
         asyncio.run(main())
@@ -369,12 +305,11 @@ async def serve(directory: Path, stop: asyncio.Event, make_network: MakeNetwork 
         daemon = Daemon(path, on_new_settings=stop.set)
         async with asyncio.TaskGroup() as group:
             connection = group.create_task(daemon.run())
-            stopping = group.create_task(stop.wait())
-            either: list[asyncio.Future[Any]] = [daemon.greeting, stopping]
-            await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
             # Even a process that is stopped at once renews the leases, if its daemon is up.
             await asyncio.wait([daemon.greeting], timeout=GREETING_S_MAX)
+            while not (daemon.greeting.done() or stop.is_set()):
+                await asyncio.wait([daemon.greeting], timeout=GREETING_S_MAX)
             if daemon.greeting.done():
-                await Tracker(daemon.greeting.result().settings, daemon=daemon, make_network=make_network).run(stop)
+                settings = daemon.greeting.result().settings
+                await Tracker(settings, daemon.client, daemon=daemon, make_network=make_network).run(stop)
             connection.cancel()
-            stopping.cancel()

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from typing import Final
 
 from discovery.containers.model import host_names, private_projects, project_names
@@ -12,11 +11,8 @@ from discovery.containers.model.container import Container, EngineNetwork
 from discovery.containers.model.desired import Options
 from discovery.containers.model.host_names import EngineProjects, HostNames
 from discovery.containers.tracker.inventory import Inventory, Reader
-from discovery.system.tasks import wait_for_event
-from discovery.traffic.projects import ContainerService
 
 REMOVED_S: Final = 60.0  # how long a removed container keeps its names for a successor
-RETRY_S: Final = 5.0
 PAUSE_S: Final = 0.05  # between two updates, because events come in bursts
 
 
@@ -52,9 +48,23 @@ class NameWatcher(Reader):
         self._has_rules = has_rules
         self._options = options
         self._containers: dict[str, Container] = {}  # including those that were removed a moment ago
-        self._removed_at: dict[str, float] = {}
+        self._inherited = board.names  # a saved name may be of a container that was removed just before this start
         self._wake = asyncio.Event()
         inventory.readers.append(self)
+
+    def on_inspection(self, id: str, container: Container | None) -> None:
+        if container is not None:
+            self._containers[id] = container
+        elif id in self._containers:
+            asyncio.get_running_loop().call_later(REMOVED_S, self._forget, id)
+
+    def _forget(self, id: str) -> None:
+        self._containers.pop(id, None)
+        self.wake()
+
+    def _forget_inherited(self) -> None:
+        self._inherited = HostNames()
+        self.wake()
 
     def on_networks(self) -> None:
         self.wake()
@@ -67,36 +77,17 @@ class NameWatcher(Reader):
     async def run(self) -> None:
         """Keep the names current until canceled."""
         url = self._inventory.engine.url
-        # A saved name may belong to a container that was removed just before this process started.
-        inherited = self._board.names.project_names.get(url, {})
-        inherited_services = self._board.names.services([url])
-        started_at = time.monotonic()
-        await self._wake.wait()
-        while True:
+        asyncio.get_running_loop().call_later(REMOVED_S, self._forget_inherited)
+        while await self._wake.wait():
             self._wake.clear()
-            self._follow_containers()
             networks = self._networks()
             subnets = {name: network.subnets for name, network in networks.items()}
             containers, is_podman = self._containers.values(), self._inventory.is_podman
             names = project_names.callers_by_name(containers, subnets, self._options, is_podman=is_podman)
-            if time.monotonic() - started_at >= REMOVED_S:
-                inherited, inherited_services = {}, ()
-            for name, callers in inherited.items():
+            for name, callers in self._inherited.project_callers([url]).items():
                 names[name] = sorted({*callers, *names.get(name, ())})
-            self._board.update(url, self._describe_projects(networks, inherited_services), names)
-
+            self._board.update(url, self._describe_projects(networks), names)
             await asyncio.sleep(PAUSE_S)
-            has_pending_work = self._removed_at or inherited or inherited_services
-            await wait_for_event(self._wake, RETRY_S if has_pending_work else None)
-
-    def _follow_containers(self) -> None:
-        now = time.monotonic()
-        self._containers |= self._inventory.containers
-        removed = self._containers.keys() - self._inventory.containers.keys()
-        self._removed_at = {id: self._removed_at.get(id, now) for id in removed}
-        for id in removed:
-            if now - self._removed_at[id] >= REMOVED_S:
-                del self._containers[id], self._removed_at[id]
 
     def _networks(self) -> Mapping[str, EngineNetwork]:
         if not self._inventory.networks_error:
@@ -104,12 +95,10 @@ class NameWatcher(Reader):
         in_use = project_names.subnets_in_use(self._containers.values())
         return {name: EngineNetwork("", subnets=tuple(subnets)) for name, subnets in in_use.items()}
 
-    def _describe_projects(
-        self, networks: Mapping[str, EngineNetwork], inherited: Iterable[ContainerService]
-    ) -> EngineProjects:
+    def _describe_projects(self, networks: Mapping[str, EngineNetwork]) -> EngineProjects:
         if not self._options.sources.private_projects:
             return EngineProjects()
-        services = list(inherited)
+        services = list(self._inherited.services([self._inventory.engine.url]))
         for container in self._containers.values():
             services += private_projects.services_of(container, self._options)
         running = [each for each in self._inventory.containers.values() if each.alive and self._has_rules(each)]

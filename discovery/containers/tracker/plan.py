@@ -10,7 +10,7 @@ it by now, so the lease must not be renewed: a heartbeat tells a cut-off agent t
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Final, Literal, Protocol
 
 import msgspec
@@ -20,14 +20,13 @@ from discovery.model import Status
 from discovery.traffic import reach
 
 DIED: Final = "container_died"
-DEREGISTERED: Final = "deregistered"
 _ADDRESS_META: Final = (reach.PUBLISHED, reach.CLUSTER_ADDRESS)
 
 
 class Cause(msgspec.Struct, frozen=True):
     """The reason why a container's claims ended, as the fields of the deregistration."""
 
-    reason: str = DEREGISTERED
+    reason: str = "deregistered"
     detail: str = ""
     planned: bool | None = None
 
@@ -65,17 +64,11 @@ class Registered(msgspec.Struct, frozen=True):
     is_abandoned: bool = False
 
 
-class Register(msgspec.Struct, frozen=True):
-    """Action: register a claim, provided that its instance id is free."""
+class Put(msgspec.Struct, frozen=True):
+    """Action: replace the current registration with a claim. Without one, its instance id must be free."""
 
     claim: Claim
-
-
-class Update(msgspec.Struct, frozen=True):
-    """Action: replace the current registration with a claim."""
-
-    claim: Claim
-    current: Registered
+    current: Registered | None = None
 
 
 class SetStatus(msgspec.Struct, frozen=True):
@@ -86,17 +79,13 @@ class SetStatus(msgspec.Struct, frozen=True):
 
 
 class Remove(msgspec.Struct, frozen=True):
-    """Action: deregister the current registration."""
+    """Action: deregister the current registration or, without one, take back an unconfirmed one."""
 
-    current: Registered
+    current: Registered | None
     cause: Cause
 
 
-class Withdraw(msgspec.Struct, frozen=True):
-    """Action: take back a registration that only this host's agent has."""
-
-
-Action = Register | Update | SetStatus | Remove | Withdraw
+Action = Put | SetStatus | Remove
 
 
 def _endpoints(body: Mapping[str, Any]) -> set[object]:
@@ -110,53 +99,38 @@ def _endpoints(body: Mapping[str, Any]) -> set[object]:
 
 
 class Planner:
-    """The claims and the current registrations of one tracker."""
+    """The claims and the current registrations of one tracker.
+
+    Attributes:
+        unconfirmed: the container of each registration that has failed, but that the agent or the registry may have.
+    """
 
     def __init__(self) -> None:
         self.registered: dict[Key, Registered] = {}
-        self.queued: set[Key] = set()  # the agent holds a registration that the registry lacks
+        self.unconfirmed: dict[Key, str] = {}
         self._claims: dict[Key, dict[str, Claim]] = {}
-        self._keys: dict[str, frozenset[Key]] = {}
-        self._causes: dict[str, Cause] = {}
-        self._registering: dict[Key, str] = {}  # the container whose registration is in flight
+        self._keys: dict[str, set[Key]] = {}
+        self._causes: dict[Key, dict[str, Cause]] = {}  # of the ended claims, until the key needs no more action
         self._lost_leases: dict[tuple[Key, str], str | None] = {}  # by key and container, while it claims the key
 
     def set_claims(self, container: str, claims: Sequence[Claim], cause: Cause = NO_CAUSE) -> set[Key]:
-        """Replace a container's claims.
-
-        Args:
-            cause: the reason for any claims that are withdrawn.
-
-        Returns:
-            The keys that may need an action.
-        """
-        previous = self._keys.pop(container, frozenset())
-        current = {claim.key: claim for claim in claims}
-        changed = {key for key in previous if key not in current}
+        """Replace a container's claims, and return the keys that may need an action. ``cause`` is why any has ended."""
+        keys = {claim.key for claim in claims}
+        changed = self._keys.pop(container, set()) - keys
         for key in changed:
-            self._causes[container] = cause
-            self._withdraw(key, container)
-        for key, claim in current.items():
-            by_container = self._claims.setdefault(key, {})
+            self._causes.setdefault(key, {})[container] = cause
+            self._lost_leases.pop((key, container), None)
+            del self._claims[key][container]
+            if not self._claims[key]:
+                del self._claims[key]
+        for claim in claims:
+            by_container = self._claims.setdefault(claim.key, {})
             if by_container.get(container) != claim:
                 by_container[container] = claim
-                changed.add(key)
-        if current:
-            self._keys[container] = frozenset(current)
-        self._forget_cause(container)
+                changed.add(claim.key)
+        if keys:
+            self._keys[container] = keys
         return changed
-
-    def _withdraw(self, key: Key, container: str) -> None:
-        claims = self._claims.get(key, {})
-        claims.pop(container, None)
-        self._lost_leases.pop((key, container), None)
-        if not claims:
-            self._claims.pop(key, None)
-
-    def _forget_cause(self, container: str) -> None:
-        holders = (registration.container for registration in self.registered.values())
-        if container in self._causes and container not in self._registering.values() and container not in holders:
-            del self._causes[container]
 
     def owner(self, key: Key) -> Claim | None:
         """Return the winning claim: that of the current holder, otherwise that of the container that started first."""
@@ -176,9 +150,7 @@ class Planner:
         claim = self._claims.get(key, {}).get(current.container)
         if claim is None:
             return True
-        if claim.body == current.body:
-            return False
-        return not _endpoints(current.body).issubset(_endpoints(claim.body))
+        return claim.body != current.body and not _endpoints(current.body) <= _endpoints(claim.body)
 
     def may_renew(self, key: Key) -> bool:
         """Return whether there is a registration, and a heartbeat would attract no calls that must not come."""
@@ -187,69 +159,52 @@ class Planner:
             return False
         claim = self._claims[key][current.container]
         is_wrongly_ready = current.status == "ready" and claim.status != "ready"
-        if not is_wrongly_ready:
-            return True
-        return claim.body == current.body  # an agent takes no status from a failed update
+        return not is_wrongly_ready or claim.body == current.body  # an agent takes no status from a failed update
 
-    def rejected_claims(self, key: Key) -> list[Claim]:
-        """Return the claims that lose to the owner's claim on the same key."""
-        owner = self.owner(key)
-        return [claim for claim in self._claims.get(key, {}).values() if claim is not owner]
+    def claims(self, key: Key) -> Collection[Claim]:
+        """Return the owner's claim on a key, and those that lose to it."""
+        return self._claims.get(key, {}).values()
 
-    def keys_of(self, container: str) -> frozenset[Key]:
-        """Return the keys that a container claims."""
-        return self._keys.get(container, frozenset())
+    def leases_of(self, container: str) -> list[tuple[Key, str]]:
+        """Return the instances that a container claims and holds, with their leases."""
+        held = ((key, self.registered.get(key)) for key in self._keys.get(container, ()))
+        return [(key, each.lease) for key, each in held if each and each.lease and each.container == container]
 
     def lost_lease(self, claim: Claim) -> str | None:
         """Return the lease that the container last lost for this id since it started, if any."""
         return self._lost_leases.get((claim.key, claim.container))
 
     def next_action(self, key: Key) -> Action | None:
-        """Return the next action for a key, or ``None`` if the registry is up to date.
-
-        A container can exit while its registration is in flight. The cause is retained until the outcome is known, so
-        that the deregistration can report it.
-        """
-        action = self._decide(key)
-        previous = self._registering.pop(key, None)
-        if isinstance(action, Register):
-            self._registering[key] = action.claim.container
-        if previous is not None:
-            self._forget_cause(previous)
-        return action
-
-    def _decide(self, key: Key) -> Action | None:
+        """Return the next action for a key, or ``None`` if the registry is up to date."""
         owner = self.owner(key)
         current = self.registered.get(key)
+        causes = self._causes.get(key, {})
         if current is None:
             if owner is not None:
-                return Register(owner)
-            return Withdraw() if key in self.queued else None
+                return Put(owner)
+            return Remove(None, causes.get(self.unconfirmed[key], NO_CAUSE)) if key in self.unconfirmed else None
         if owner is None or owner.container != current.container:
-            return Remove(current, self._causes.get(current.container, NO_CAUSE))
+            return Remove(current, causes.get(current.container, NO_CAUSE))
         if current.is_abandoned and self.is_outdated(key):
             return Remove(current, Cause(detail=MOVED))
         if owner.body != current.body or current.unknown == "body":
-            return Update(owner, current)
+            return Put(owner, current)
         if owner.status != current.status or current.unknown == "status":
             return SetStatus(owner, current)
         return None
 
-    def must_remove(self, key: Key) -> bool:
-        """Return whether the next action for a key is a removal."""
-        return isinstance(self._decide(key), Remove)
-
-    def abandon(self, key: Key) -> None:
-        """Give up on updating a registration if it is outdated, so that it is removed instead."""
-        if self.is_outdated(key):
+    def abandon(self, key: Key) -> bool:
+        """Give up on updating a registration if it is outdated, so that it is removed instead. Return whether it is."""
+        if is_outdated := self.is_outdated(key):
             self.registered[key] = msgspec.structs.replace(self.registered[key], is_abandoned=True)
+        return is_outdated
 
     # Outcomes
 
     def mark_registered(self, key: Key, registration: Registered) -> None:
         """Record a successful registration or update."""
         self.registered[key] = registration
-        self.queued.discard(key)
+        self.unconfirmed.pop(key, None)
 
     def mark_unknown(self, key: Key, field: Literal["body", "status"]) -> None:
         """Record that a new value is being sent. Until that succeeds, even the old value must be sent again."""
@@ -262,7 +217,10 @@ class Planner:
         if current is None or current.lease != lease:
             return False
         del self.registered[key]
-        if key in self.keys_of(current.container):
+        if current.container in self._claims.get(key, ()):
             self._lost_leases[key, current.container] = lease
-        self._forget_cause(current.container)
         return True
+
+    def mark_settled(self, key: Key) -> None:
+        """Record that a key has neither an action nor a request in flight, whose outcome might need a cause."""
+        self._causes.pop(key, None)

@@ -12,13 +12,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import logging
 import math
 import random
 import re
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, cast
 
 from discovery import limits
 from discovery.client import bulk
@@ -26,19 +27,7 @@ from discovery.client.async_http import AsyncClient, Queued, Response, Unreachab
 from discovery.client.protocol import instance_path, path
 from discovery.client.renewal import Renewal
 from discovery.containers.model.desired import META_ENGINE, META_HOST, META_ID, META_NAME, Claim, Key
-from discovery.containers.tracker.plan import (
-    DIED,
-    NO_CAUSE,
-    Action,
-    Cause,
-    Planner,
-    Register,
-    Registered,
-    Remove,
-    SetStatus,
-    Update,
-    Withdraw,
-)
+from discovery.containers.tracker.plan import DIED, NO_CAUSE, Action, Cause, Planner, Registered, Remove, SetStatus
 from discovery.containers.tracker.registrar import REGISTRY_ERRORS, Registrar
 from discovery.containers.tracker.tasks import TrackerTasks
 from discovery.containers.tracker.telemetry import ID_TAKEN, REJECTED_BY_REGISTRY, Telemetry
@@ -54,16 +43,12 @@ ID_TAKEN_RETRY_S: Final = 1.0
 REJECTED_RETRY_S: Final = 5.0  # well within the default TTL, because the instance may be one to adopt
 LAST_RENEWAL_TIMEOUT_S: Final = 1.0
 OUTDATED_S_MAX: Final = 0.5  # how long an outdated registration waits for its update before it is removed
+LATE_WRITE_S: Final = 1.0  # a server that was paused may apply a registration after its withdrawal
 CONCURRENT_REQUESTS_MAX: Final = 64
 PREDECESSORS_MAX: Final = 16
 CRASHES_MAX: Final = 1_000  # containers whose exit the engine may yet report as a requested stop
 _SHORT_ID: Final = re.compile(r"[0-9a-f]{12}")
 _CONTAINER_HOST: Final = re.compile(r"[0-9a-f]{12}(-[0-9a-f]{8})?")  # the default host name of a tracker in a container
-
-
-def describe_error(error: Exception) -> str:
-    """Return a message for one of :data:`REGISTRY_ERRORS`."""
-    return str(error) if isinstance(error, Unreachable) else f"malformed response from the registry: {error!r}"
 
 
 def backoff_s(failures: int) -> float:
@@ -72,13 +57,7 @@ def backoff_s(failures: int) -> float:
 
 
 class Predecessor(NamedTuple):
-    """A previous tracker of one of these engines, which had another host name or reached it at another address.
-
-    Args:
-        host: its host name.
-        engine: its name for the engine.
-        own_engine: this tracker's name for the engine.
-    """
+    """The host name of a previous tracker, its name for an engine, and this tracker's name for that engine."""
 
     host: str
     engine: str
@@ -89,7 +68,8 @@ class Reconciler:
     """The component that makes the registry match the containers' claims.
 
     Attributes:
-        predecessors: the previous trackers that were discovered by adopting their registrations, each once.
+        predecessors: the previous trackers that were discovered by adopting their registrations.
+        needs_sweep: set when the registry may have instances of exited containers that no task knows of.
 
     Args:
         host: the host name stored in this tracker's registrations.
@@ -100,10 +80,10 @@ class Reconciler:
     def __init__(
         self, client: AsyncClient, host: str, telemetry: Telemetry, tasks: TrackerTasks, environment: str = ""
     ) -> None:
-        self._environment = environment
         self.planner = Planner()
-        self.predecessors: asyncio.Queue[Predecessor] = asyncio.Queue()
-        self._known_predecessors: set[Predecessor] = set()
+        self.predecessors: set[Predecessor] = set()
+        self.needs_sweep = asyncio.Event()
+        self._environment = environment
         self._client = client
         self._registrar = Registrar(client, tasks)
         self._host = host
@@ -115,23 +95,24 @@ class Reconciler:
         self._schedule_changed = asyncio.Event()  # set when a heartbeat is scheduled
         self._request_slots = asyncio.Semaphore(CONCURRENT_REQUESTS_MAX)
         self._removal_slots = asyncio.Semaphore(CONCURRENT_REQUESTS_MAX)  # in an outage, the others are all taken
-        self._removing: set[Key] = set()  # the keys whose task is sending a removal
         self._deadlines: dict[Key, asyncio.Timeout] = {}  # of the other requests, so that a removal can end them
-        self._retracting: set[Key] = set()  # the outdated keys for which _retract is waiting
         self._refused: set[str] = set()  # the short ids of running containers that were denied a claim
         self._inherited: dict[str, list[dict[str, Any]]] = {}  # by short id, instances whose claims wait for checks
+        telemetry.registered.set_function(lambda: len(self.planner.registered))
 
     def set_claims(self, container: str, claims: Sequence[Claim], cause: Cause = NO_CAUSE) -> None:
         """Replace a container's claims. Returns immediately; the registry is updated in the background."""
         self._crashed.pop(container, None)
         if cause.planned is False:
-            self._note_crash(container)
+            self._crashed[container] = self.planner.leases_of(container)
+            if len(self._crashed) > CRASHES_MAX:
+                del self._crashed[next(iter(self._crashed))]
+
         for key in self.planner.set_claims(container, claims, cause):
-            for rejected in self.planner.rejected_claims(key):
-                owner = self.planner.owner(key)
-                assert owner is not None
-                message = f"instance id {key[2]} of service {key[1]} is in use by running container {owner.name}"
-                self._report_refusal(rejected, ID_TAKEN, message)
+            owner = self.planner.owner(key)
+            for rival in self.planner.claims(key):
+                if owner and rival is not owner:
+                    self._report_refusal(rival, ID_TAKEN, _in_use(key, f"running container {owner.name}"))
             self._trigger(key)
 
         short_id = container[:12]
@@ -150,7 +131,8 @@ class Reconciler:
     @property
     def may_have_old_addresses(self) -> bool:
         """Whether a registration may have an address that its container has lost."""
-        return bool(self._inherited or self._removing) or any(map(self.planner.is_outdated, self._wakeups))
+        planner = self.planner
+        return bool(self._inherited) or any(planner.is_outdated(key) or not planner.owner(key) for key in self._wakeups)
 
     def hurry(self) -> None:
         """Renew all leases and repeat the failed requests at once, because the daemon is back."""
@@ -159,210 +141,178 @@ class Reconciler:
         for key in self._renewals:
             self._renew_now(key)
 
-    def _note_crash(self, container: str) -> None:
-        held = ((key, self.planner.registered.get(key)) for key in self.planner.keys_of(container))
-        self._crashed[container] = [
-            (key, each.lease) for key, each in held if each and each.lease and each.container == container
-        ]
-        if len(self._crashed) > CRASHES_MAX:
-            del self._crashed[next(iter(self._crashed))]
-
     async def report_stop(self, container: str) -> None:
         """Tell the registry that an apparent crash was a requested stop, so that it counts no lost instance.
 
         The engine says so only after the exit, and the deregistration must not wait for that.
         """
         cause = Cause(DIED, f"exited{removals.STOP_REQUESTED}", planned=True)
-        unreported = self._crashed.pop(container, [])
-        failures = 0
-        while unreported:
-            key, lease = unreported[-1]
-            try:
-                async with self._request_slots:
-                    await self._delete(key, lease, cause)
-                unreported.pop()
-            except REGISTRY_ERRORS:
-                failures += 1
+        for key, lease in self._crashed.pop(container, ()):
+            for failures in itertools.count(1):
+                with contextlib.suppress(*REGISTRY_ERRORS):
+                    async with self._request_slots:
+                        await self._delete(key, lease, cause)
+                    break
                 await asyncio.sleep(backoff_s(failures))
 
     def _trigger(self, key: Key) -> None:
-        if key in self._wakeups:
-            self._wakeups[key].set()
-        elif self.planner.next_action(key) is not None:
+        if key not in self._wakeups:
             self._wakeups[key] = asyncio.Event()
             self._start_task(self._reconcile(key))
-        if self.planner.must_remove(key):
-            self._interrupt(key)  # the engine gives the address to the next container at once
-        elif self.planner.is_outdated(key) and key not in self._retracting:
-            self._retracting.add(key)
+        self._wakeups[key].set()
+        action = self.planner.next_action(key)
+        if isinstance(action, Remove) and action.current:  # the engine gives the address to the next container at once
+            if deadline := self._deadlines.pop(key, None):
+                deadline.reschedule(asyncio.get_running_loop().time())
+        elif self.planner.is_outdated(key):
             self._start_task(self._retract(key))
-
-    def _interrupt(self, key: Key) -> None:
-        """Make the task of a key stop waiting for a response, unless it is already sending a removal."""
-        if (deadline := self._deadlines.pop(key, None)) is not None:
-            deadline.reschedule(asyncio.get_running_loop().time())
 
     async def _retract(self, key: Key) -> None:
         """Have an outdated registration removed if its update takes long."""
         await asyncio.sleep(OUTDATED_S_MAX)
-        self._retracting.discard(key)
-        self.planner.abandon(key)
-        if self.planner.must_remove(key):
+        if self.planner.abandon(key):
             self._trigger(key)
 
+    async def _reconcile(self, key: Key) -> None:
+        """Perform the planner's actions for a key until none is left."""
+        failures = 0
+        while (action := self.planner.next_action(key)) is not None:
+            self._wakeups[key].clear()
+            try:
+                wait_s = await self._perform(key, action)
+                failures = 0
+            except REGISTRY_ERRORS as error:
+                failures += 1
+                self.report_failure(error)
+                wait_s = backoff_s(failures)
+            if wait_s:
+                await wait_for_event(self._wakeups[key], wait_s)
+        del self._wakeups[key]
+        self.planner.mark_settled(key)
+
+    def report_failure(self, error: Exception) -> None:
+        """Report one of :data:`REGISTRY_ERRORS`."""
+        text = str(error) if isinstance(error, Unreachable) else f"malformed response from the registry: {error!r}"
+        self._telemetry.registry_unreachable(text)
+
     async def _perform(self, key: Key, action: Action) -> float:
+        """Return the seconds to wait before the next action."""
         if isinstance(action, Remove):
-            return await self._perform_removal(key, action)
+            async with self._removal_slots:
+                if action.current is None:
+                    await self._withdraw(key, action.cause)
+                else:
+                    await self._remove(key, action.current.lease, action.cause)
+            return 0.0
         try:
-            async with asyncio.timeout(None) as deadline:
-                self._deadlines[key] = deadline
-                async with self._request_slots:
-                    return await _HANDLERS[type(action)](self, key, action)
+            async with asyncio.timeout(None) as self._deadlines[key], self._request_slots:
+                if isinstance(action, SetStatus):
+                    return await self._set_status(action.claim, action.current)
+                if action.current is None:
+                    return await self._register(action.claim)
+                return await self._update(action.claim, action.current)
         except TimeoutError:  # the planner already counts the outcome as unknown
             return 0.0
         finally:
             self._deadlines.pop(key, None)
 
-    async def _perform_removal(self, key: Key, action: Remove) -> float:
-        self._removing.add(key)
-        try:
-            async with self._removal_slots:
-                return await self._remove(key, action)
-        finally:
-            self._removing.discard(key)
+    # Requests. Those that can be refused return the seconds to wait before the next action.
 
-    async def _reconcile(self, key: Key) -> None:
-        """Perform the planner's actions for a key until none is left."""
-        failures = 0
+    async def _register(self, claim: Claim) -> float:
         try:
-            while (action := self.planner.next_action(key)) is not None:
-                self._wakeups[key].clear()
-                try:
-                    wait_s = await self._perform(key, action)
-                    failures = 0
-                except REGISTRY_ERRORS as error:
-                    failures += 1
-                    self._telemetry.registry_unreachable(describe_error(error))
-                    wait_s = backoff_s(failures)
-                if wait_s:
-                    await wait_for_event(self._wakeups[key], wait_s)
-        finally:
-            del self._wakeups[key]
-            self._telemetry.set_registered(len(self.planner.registered))
-
-    # Action handlers. Each returns the seconds to wait before the next action.
-
-    async def _register(self, key: Key, action: Register) -> float:
-        claim = action.claim
-        # Naming the lost lease restores an operator's drain.
-        try:
+            # Naming the lost lease restores an operator's drain.
             response = await self._put(claim, self.planner.lost_lease(claim), if_revision=0)
-        except Queued:
-            self.planner.queued.add(key)
+        except Unreachable as error:
+            if error.may_be_applied or isinstance(error, Queued):
+                self.planner.unconfirmed[claim.key] = claim.container
             raise
-        if response.ok:
-            return self._record_success(key, claim, response, "registered")
         if response.status == 412:
-            return await self._resolve_conflict(key, claim)
-        return self._on_rejected(claim, response)
-
-    async def _withdraw(self, key: Key, action: Withdraw) -> float:
-        with contextlib.suppress(Queued):  # with if_revision=0, it cannot delete an instance that the registry has
-            await self._client.send("DELETE", instance_path(key), {"if_revision": 0})
-        self.planner.queued.discard(key)
-        return 0.0
+            return await self._resolve_conflict(claim)
+        return self._on_response(claim, response, "registered")
 
     async def _put(self, claim: Claim, lease: str | None, if_revision: int) -> Response:
         body = {**claim.body, "status": claim.status}
         return await self._registrar.register(bulk.Item(claim.key, body, lease, if_revision))
 
-    async def _resolve_conflict(self, key: Key, claim: Claim) -> float:
+    async def _read(self, key: Key) -> Response:
+        return await self._client.send("GET", instance_path(key), {"consistency": "strong"})
+
+    async def _resolve_conflict(self, claim: Claim) -> float:
         """Handle an instance id that is already registered.
 
         The registration may be this tracker's own, from before a restart or from a request whose response was lost.
         The container id decides, because the host name of a tracker in a container changes when it is recreated. A
         registration that another tracker has taken over from this one is not taken back.
         """
-        response = await self._client.send("GET", instance_path(key), {"consistency": "strong"})
+        response = await self._read(claim.key)
         if response.status == 404:
             return 0.0
         if not response.ok:
             return self._on_rejected(claim, response)
-        meta = response.value["meta"]
-        same_engine = all(meta.get(name) == _meta(claim)[name] for name in (META_HOST, META_ENGINE))
-        own_claims = [
-            candidate
-            for candidate in (claim, *self.planner.rejected_claims(key))
-            if meta.get(META_ID) == _meta(candidate)[META_ID]
-        ]
-        if own_claims and (same_engine or self.planner.lost_lease(claim) is None):
+        instance, meta, engine = response.value, response.value["meta"], _meta(claim)[META_ENGINE]
+        origin = meta.get(META_HOST, ""), meta.get(META_ENGINE, "")
+        same_engine = origin == (self._host, engine)
+        own = self._claim_for(instance)
+        if own and (same_engine or self.planner.lost_lease(claim) is None):
             if not same_engine:
-                self._note_predecessor(
-                    Predecessor(meta.get(META_HOST, ""), meta.get(META_ENGINE, ""), _meta(claim)[META_ENGINE])
-                )
-            return await self._update(
-                key, Update(own_claims[0], _from_response(own_claims[0].container, response.value))
-            )
+                self._note_predecessor(Predecessor(*origin, engine))
+            return await self._update(own, _from_response(own.container, instance))
         if same_engine:  # held by a container of this engine that no longer claims it
-            cause = Cause(DIED, f"no longer running; container {meta.get(META_NAME)}")
-            return await self._remove(key, Remove(_from_response("", response.value), cause))
+            await self._remove_exited(instance, "no longer running")
+            return 0.0
         holder = f"container {meta.get(META_NAME) or meta.get(META_ID)}" if META_ID in meta else "another client"
-        host = meta.get(META_HOST, "unknown")
-        message = f"instance id {key[2]} of service {key[1]} is in use by {holder} on host {host}"
-        self._report_refusal(claim, ID_TAKEN, message)
+        self._report_refusal(claim, ID_TAKEN, _in_use(claim.key, f"{holder} on host {origin[0] or 'unknown'}"))
         return ID_TAKEN_RETRY_S
 
     def _note_predecessor(self, previous: Predecessor) -> None:
-        """Queue a previous tracker for a sweep, unless trackers on other hosts could share its name."""
-        if previous in self._known_predecessors or len(self._known_predecessors) >= PREDECESSORS_MAX:
-            return
-        self._known_predecessors.add(previous)
-        logger.info("adopting the registrations of host %s, engine %s", previous.host, previous.engine)
-        if previous.host == self._host or _CONTAINER_HOST.fullmatch(previous.host):
-            self.predecessors.put_nowait(previous)
+        if previous not in self.predecessors and len(self.predecessors) < PREDECESSORS_MAX:
+            logger.info("adopting the registrations of host %s, engine %s", previous.host, previous.engine)
+            self.predecessors.add(previous)
+            self.needs_sweep.set()
 
-    async def _update(self, key: Key, action: Update) -> float:
-        claim, current = action.claim, action.current
-        self.planner.mark_unknown(key, "body")
+    async def _update(self, claim: Claim, current: Registered) -> float:
+        self.planner.mark_unknown(claim.key, "body")
         response = await self._put(claim, current.lease, current.revision)
-        if response.ok:
-            self._record_success(key, claim, response, "updated")
-            self._renew_now(key)  # an agent that has just started waits for that
-            return 0.0
         if response.status == 412:
-            self._mark_lost(key, current.lease)
+            self._mark_lost(claim.key, current.lease)
             return 0.0
-        return self._on_rejected(claim, response)
-
-    async def _set_status(self, key: Key, action: SetStatus) -> float:
-        claim, current = action.claim, action.current
-        self.planner.mark_unknown(key, "status")
-        response = await self._client.send(
-            "PUT", instance_path(key) + "/status", {"lease": current.lease}, {"status": claim.status}
-        )
+        wait_s = self._on_response(claim, response, "updated")
         if response.ok:
-            return self._record_success(key, claim, response, claim.status, renewed=False)
-        if response.status in (404, 409):
-            self._mark_lost(key, current.lease)
-            return 0.0
-        return self._on_rejected(claim, response)
+            self._renew_now(claim.key)  # an agent that has just started waits for that
+        return wait_s
 
-    async def _remove(self, key: Key, action: Remove) -> float:
-        """Deregister the instance. Unlike an expiry, this is never delayed by the eviction brake (``min_healthy``)."""
-        current = action.current
-        cause = action.cause
-        try:
-            response = await self._delete(key, current.lease, cause)
-        except Queued:  # the agent delivers it, so a successor need not wait
-            self._mark_lost(key, current.lease)
-            self._telemetry.registry_unreachable("the agent has queued a deregistration")
+    async def _set_status(self, claim: Claim, current: Registered) -> float:
+        self.planner.mark_unknown(claim.key, "status")
+        target = instance_path(claim.key) + "/status"
+        response = await self._client.send("PUT", target, {"lease": current.lease}, {"status": claim.status})
+        if response.status in (404, 409):
+            self._mark_lost(claim.key, current.lease)
             return 0.0
-        if not response.ok and response.status not in (404, 409):
-            raise Unreachable(response.error_text())
-        self._mark_lost(key, current.lease)
-        change = "left" if response.status == 409 else "removed"  # "left": another client now holds the id
-        self._telemetry.registry_changed(change, key, cause.detail or cause.reason)
-        return 0.0
+        return self._on_response(claim, response, claim.status, renewed=False)
+
+    async def _withdraw(self, key: Key, cause: Cause) -> None:
+        """Take back an unconfirmed registration from the agent, and from the registry if it has arrived there."""
+        with contextlib.suppress(Queued):  # with if_revision=0, it cannot delete an instance that the registry has
+            _require_valid_token(await self._client.send("DELETE", instance_path(key), {"if_revision": 0}))
+            response = await self._read(key)
+            meta = response.value["meta"] if response.ok else {}
+            if meta.get(META_HOST) == self._host and meta.get(META_ID) == self.planner.unconfirmed.get(key, "")[:12]:
+                await self._remove(key, _lease_of(response.value), cause)
+        self.planner.unconfirmed.pop(key, None)
+        asyncio.get_running_loop().call_later(LATE_WRITE_S, self.needs_sweep.set)
+
+    async def _remove(self, key: Key, lease: str | None, cause: Cause) -> None:
+        """Deregister the instance. Unlike an expiry, this is never delayed by the eviction brake (``min_healthy``)."""
+        try:
+            response = await self._delete(key, lease, cause)
+        except Queued:  # the agent delivers it, so a successor need not wait
+            self._telemetry.registry_unreachable("the agent has queued a deregistration")
+        else:
+            if not response.ok and response.status not in (404, 409):
+                raise Unreachable(response.error_text())
+            change = "left" if response.status == 409 else "removed"  # "left": another client now holds the id
+            self._telemetry.registry_changed(change, key, cause.detail or cause.reason)
+        self._mark_lost(key, lease)
 
     async def _delete(self, key: Key, lease: str | None, cause: Cause) -> Response:
         detail = cause.detail[: limits.EVENT_DETAIL_CHARS_MAX]
@@ -372,32 +322,28 @@ class Reconciler:
                 break
         return response
 
-    def _record_success(
-        self, key: Key, claim: Claim, response: Response, change: str, *, renewed: bool = True
-    ) -> float:
-        lease = response.value["lease"]
-        registration = Registered(
-            claim.container, lease and lease["id"], response.value["revision"], claim.body, claim.status
-        )
+    def _on_response(self, claim: Claim, response: Response, change: str, *, renewed: bool = True) -> float:
+        if not response.ok:
+            return self._on_rejected(claim, response)
+        key, lease, revision = claim.key, response.value["lease"], response.value["revision"]
+        registration = Registered(claim.container, _lease_of(response.value), revision, claim.body, claim.status)
         self.planner.mark_registered(key, registration)
         # A status change does not renew the lease, so it must not postpone the heartbeat.
         if lease and (renewed or key not in self._renewals):
             self._renewals[key] = Renewal(float(lease["ttl"]), lease["id"])
             self._renewals[key].schedule(asyncio.get_running_loop().time())
             self._schedule_changed.set()
-        self._telemetry.clear_refusals(claim.container, ID_TAKEN, REJECTED_BY_REGISTRY, key=key)
+        self._telemetry.clear_refusal(claim.container, key)
         self._telemetry.registry_changed(change, key, f"container {claim.name}")
         return 0.0
 
-    def _mark_lost(self, key: Key, lease: str | None) -> bool:
-        if not self.planner.mark_lost(key, lease):
-            return False
-        self._renewals.pop(key, None)
-        return True
+    def _mark_lost(self, key: Key, lease: str | None) -> None:
+        if self.planner.mark_lost(key, lease):
+            self._renewals.pop(key, None)
+            self._trigger(key)
 
     def _on_rejected(self, claim: Claim, response: Response) -> float:
-        if response.status == 401:  # a restarted daemon has a new token, which the next attempt has
-            raise Unreachable(f"{response.server}: {response.error_text()}")
+        _require_valid_token(response)
         self._report_refusal(claim, REJECTED_BY_REGISTRY, f"rejected by the registry: {response.error_text()}")
         return REJECTED_RETRY_S
 
@@ -424,15 +370,15 @@ class Reconciler:
             try:
                 lost: set[Key] | None = await self._renew(due := due[:HEARTBEAT_BATCH_MAX])
             except REGISTRY_ERRORS as error:
-                self._telemetry.registry_unreachable(describe_error(error))
+                self.report_failure(error)
                 lost = None
             for key, renewal in due:
                 renewal.schedule(now, ok=lost is not None)
-                if lost and key in lost and self._mark_lost(key, renewal.lease):
-                    self._trigger(key)
+                if lost and key in lost:
+                    self._mark_lost(key, renewal.lease)
 
     async def renew_last(self) -> None:
-        """Renew all leases at shutdown, so that the next tracker has the whole TTL to adopt them."""
+        """Renew all leases before this tracker or its daemon stops, so that the next one has the whole TTL to start."""
         with contextlib.suppress(*REGISTRY_ERRORS, TimeoutError):
             async with asyncio.timeout(LAST_RENEWAL_TIMEOUT_S):
                 await self._renew(list(self._renewals.items())[:HEARTBEAT_BATCH_MAX])
@@ -455,61 +401,47 @@ class Reconciler:
 
     # Cleanup after a previous tracker
 
-    async def sweep(self, engines: Sequence[str], live_ids: Sequence[str]) -> int:
-        """Deregister the instances of containers that are no longer running, and adopt the others.
+    async def sweep(self, engines: Collection[str], live_ids: Collection[str]) -> None:
+        """Deregister the instances of exited containers, and adopt the others. Raises :class:`Unreachable`.
 
         Args:
             engines: the socket paths of the engines that are synced. Other engines' instances are not touched.
             live_ids: the short ids of their running containers.
-
-        Returns:
-            The number of instances removed.
-
-        Raises:
-            Unreachable: no server responded.
         """
-        alive = frozenset(live_ids)
-        shown = await self._client.list_instances(f"{META_HOST}={self._host}", follows_view=True)
-        instances = await self._client.list_instances(f"{META_HOST}={self._host}")
-        committed = set(map(_registration_of, instances))
+        shown = await self._list(self._host, engines, follows_view=True)
+        instances = await self._list(self._host, engines)
+        committed = {(_key_of(instance), _lease_of(instance)) for instance in instances}
         for instance in shown:
-            if instance["meta"].get(META_ENGINE) in engines and _registration_of(instance) not in committed:
-                self._inherit_queued(instance, is_running=instance["meta"].get(META_ID) in alive)
+            key, short_id = _key_of(instance), instance["meta"].get(META_ID, "")
+            if (key, _lease_of(instance)) not in committed and key not in self.planner.registered:
+                self.planner.unconfirmed.setdefault(key, short_id)  # only the agent has it
+                if short_id not in live_ids:
+                    self._trigger(key)
 
         exited = []
         self._inherited.clear()
         for instance in instances:
             meta = instance["meta"]
-            is_own = meta.get(META_HOST) == self._host and meta.get(META_ENGINE) in engines
-            if not is_own or _key_of(instance) in self.planner.registered:
-                continue
-            if meta.get(META_ID) in alive or self._claim_for(instance) is not None:
+            if meta.get(META_ID) in live_ids or self._claim_for(instance) is not None:
                 has_moved = meta.get(reach.ENVIRONMENT, "") != self._environment
                 self._inherit(instance, is_unwanted=has_moved or meta[META_ID] in self._refused)
-            else:
+            elif _key_of(instance) not in self.planner.registered:
                 exited.append(instance)
 
         # Attempt all, because even a failed attempt takes a container out of the DNS of a host that is cut off.
         outcomes = await asyncio.gather(*map(self._remove_exited, exited), return_exceptions=True)
         for error in filter(None, outcomes):
             raise error
-        return len(exited)
 
-    def _inherit_queued(self, instance: dict[str, Any], *, is_running: bool) -> None:
-        """Take over a registration that only the agent has, so that it is withdrawn once its container has exited."""
-        key = _key_of(instance)
-        if key in self.planner.registered:
-            return
-        self.planner.queued.add(key)
-        if not is_running:
-            self._trigger(key)
+    async def _list(self, host: str, engines: Collection[str], *, follows_view: bool = False) -> list[dict[str, Any]]:
+        instances = await self._client.list_instances(f"{META_HOST}={host}", follows_view=follows_view)
+        origins = {(host, engine) for engine in engines}
+        return [each for each in instances if (each["meta"].get(META_HOST), each["meta"].get(META_ENGINE)) in origins]
 
     def _claim_for(self, instance: dict[str, Any]) -> Claim | None:
         """Return the claim that the container of a registered instance has on it."""
-        key = _key_of(instance)
-        short_id = instance["meta"].get(META_ID)
-        claims = filter(None, (self.planner.owner(key), *self.planner.rejected_claims(key)))
-        return next((claim for claim in claims if _meta(claim)[META_ID] == short_id), None)
+        claims = self.planner.claims(_key_of(instance))
+        return next((claim for claim in claims if _meta(claim)[META_ID] == instance["meta"].get(META_ID)), None)
 
     def _inherit(self, instance: dict[str, Any], *, is_unwanted: bool) -> None:
         """Take over a previous tracker's registration, so that it is renewed or removed even without a quorum.
@@ -537,15 +469,25 @@ class Reconciler:
             is_running: asks the engine about a container. The previous tracker may still run, and may register
                 containers that this one skips.
         """
-        for instance in await self._client.list_instances(f"{META_HOST}={previous.host}"):
-            meta = instance["meta"]
-            theirs = (meta.get(META_HOST), meta.get(META_ENGINE)) == (previous.host, previous.engine)
-            if theirs and _SHORT_ID.fullmatch(meta.get(META_ID, "")) and not await is_running(meta[META_ID]):
+        if previous.host != self._host and not _CONTAINER_HOST.fullmatch(previous.host):
+            return  # trackers on other hosts could share its name
+        for instance in await self._list(previous.host, [previous.engine]):
+            short_id = instance["meta"].get(META_ID, "")
+            if _SHORT_ID.fullmatch(short_id) and not await is_running(short_id):
                 await self._remove_exited(instance)
 
-    async def _remove_exited(self, instance: dict[str, Any]) -> None:
-        cause = Cause(DIED, f"exited while no tracker was running; container {instance['meta'].get(META_NAME)}")
-        await self._remove(_key_of(instance), Remove(_from_response("", instance), cause))
+    async def _remove_exited(self, instance: dict[str, Any], why: str = "exited while no tracker was running") -> None:
+        cause = Cause(DIED, f"{why}; container {instance['meta'].get(META_NAME)}")
+        await self._remove(_key_of(instance), _lease_of(instance), cause)
+
+
+def _require_valid_token(response: Response) -> None:
+    if response.status == 401:  # a restarted daemon has a new token, which the next attempt has
+        raise Unreachable(f"{response.server}: {response.error_text()}")
+
+
+def _in_use(key: Key, holder: str) -> str:
+    return f"instance id {key[2]} of service {key[1]} is in use by {holder}"
 
 
 def _key_of(instance: dict[str, Any]) -> Key:
@@ -557,24 +499,10 @@ def _lease_of(instance: dict[str, Any]) -> str | None:
     return lease["id"] if lease else None
 
 
-def _registration_of(instance: dict[str, Any]) -> tuple[Key, str | None]:
-    return _key_of(instance), _lease_of(instance)
-
-
 def _meta(claim: Claim) -> dict[str, str]:
-    meta = claim.body["meta"]
-    assert isinstance(meta, dict)
-    return meta
+    return cast(dict[str, str], claim.body["meta"])
 
 
 def _from_response(container: str, instance: dict[str, Any]) -> Registered:
     """Convert an instance returned by the API to a :class:`Registered`."""
     return Registered(container, _lease_of(instance), instance["revision"], instance, instance["status"])
-
-
-_HANDLERS: Final[dict[type, Callable[..., Awaitable[float]]]] = {
-    Register: Reconciler._register,
-    Withdraw: Reconciler._withdraw,
-    Update: Reconciler._update,
-    SetStatus: Reconciler._set_status,
-}

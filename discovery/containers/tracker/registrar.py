@@ -8,7 +8,7 @@ from typing import Final
 
 from discovery.client import bulk
 from discovery.client.async_http import FAILOVER_STATUSES, AsyncClient, Response, Unreachable
-from discovery.client.protocol import instance_path
+from discovery.client.protocol import OUTCOME_UNKNOWN, instance_path
 from discovery.containers.tracker.tasks import TrackerTasks
 
 REGISTRY_ERRORS: Final = (Unreachable, KeyError, TypeError)
@@ -37,7 +37,8 @@ class Registrar:
             self._queue = [queued for queued in self._queue if queued[1] is not future]
             raise
         if response.status in FAILOVER_STATUSES:  # as the client does for a single request
-            raise Unreachable(f"{response.server}: {response.error_text()}")
+            outcome = OUTCOME_UNKNOWN if response.status == 504 else ""
+            raise Unreachable(f"{response.server}: {response.error_text()}", outcome)
         return response
 
     async def _drain(self) -> None:

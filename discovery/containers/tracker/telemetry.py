@@ -27,12 +27,17 @@ NOTICES_PER_CONTAINER_MAX: Final = 32
 OUTAGE_S_MIN: Final = 5.0  # an election or a restart of the daemon is not a condition
 RETRY_S_MAX: Final = 20.0  # a failed request is repeated within this time, unless it is no longer needed
 _LOGGED_ERRORS_MAX: Final = 16
+_LOG: Final = "the tracker's log (`journalctl -u 'discovery*'`)"
 _REJECTED_REMEDY: Final = (
     "check the container's labels, such as discovery.namespace. To let an edge use other namespaces, run `discovery "
     "tokens join --edge --containers` on a node, with --namespace for each one or without it for all, and then the "
     "printed command on the edge's host"
 )
 
+# Kinds of refusal, used as values of the metric label "kind".
+INVALID_LABELS: Final = "labels"
+ID_TAKEN: Final = "id_taken"
+REJECTED_BY_REGISTRY: Final = "registry"
 # Log text by kind of change. Any other kind is the instance's new status.
 _CHANGE_TEXTS: Final = {
     "registered": "registered",
@@ -48,7 +53,7 @@ class Telemetry:
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
         self.recent_events: deque[dict[str, Any]] = deque(maxlen=limits.AGENT_EVENTS_MAX)
-        self._refusals: dict[tuple[str, str], dict[Key | None, tuple[str, tuple[str, ...]]]] = {}
+        self._refusals: dict[str, dict[Key | None, tuple[str, str, tuple[str, ...]]]] = {}  # kind, name and messages
         self._notices: dict[str, set[str]] = {}
         self._engine_errors: dict[str, str] = {}
         self._registry_error = ""
@@ -63,15 +68,16 @@ class Telemetry:
             return Gauge(f"discovery_containers_{name}", text, labels, registry=self._registry)
 
         self._up = gauge("engine_up", "Whether the engine is reachable", "engine")
-        self._running = gauge("living", "Running containers known to the tracker", "engine")
-        self._unwatched = gauge("unwatched", "Running containers whose process the tracker cannot watch", "engine")
-        self._registered = gauge("registered", "Instances registered by this tracker")
+        self.running = gauge("living", "Running containers known to the tracker", "engine")
+        self.unwatched = gauge("unwatched", "Running containers whose process the tracker cannot watch", "engine")
+        self.registered = gauge("registered", "Instances registered by this tracker")
         self._reachable = gauge("registry_up", "Whether a registry server is reachable")
-        self._refused = gauge("refused", "Containers not registered: invalid labels, id in use, or rejected")
+        refused = gauge("refused", "Containers not registered: invalid labels, id in use, or rejected")
+        refused.set_function(lambda: len(self._refusals))
         self._connects = counter("engine_connects", "Subscriptions to the engine's event stream", "engine")
         self._engine_failures = counter("engine_failures", "Failed or lost connections to the engine", "engine")
-        self._events = counter("engine_events", "Container events received from the engine", "engine")
-        self._listings = counter("listings", "Full resyncs (list and inspect all containers)", "engine")
+        self.events = counter("engine_events", "Container events received from the engine", "engine")
+        self.listings = counter("listings", "Full resyncs (list and inspect all containers)", "engine")
         self._deaths = counter("deaths", "Container exits, by source: kernel or engine", "engine", "source")
         self._changes = counter("changes", "Changes made in the registry", "what")
         self._heartbeats = counter("heartbeats", "Heartbeats, by result: renewed or lost", "result")
@@ -93,12 +99,12 @@ class Telemetry:
             yield Condition("engine", what, remedy)
         now = self._clock()
         if self._registry_error and now - self._failing_since >= OUTAGE_S_MIN and now - self._failed_at < RETRY_S_MAX:
-            remedy = "correct any other problem of this host or the cluster first; the daemon's log has the details"
+            remedy = f"correct any other problem of this host or the cluster first; {_LOG} has the details"
             yield Condition("registration", f"cannot register its containers: {self._registry_error}", remedy)
         for kind in (REJECTED_BY_REGISTRY, INVALID_LABELS, ID_TAKEN):
-            refusals = [next(iter(each.values())) for (_, found), each in self._refusals.items() if found == kind]
-            if refusals:
-                yield _refusal_condition(kind, refusals[0][0], refusals[0][1][0], len(refusals) - 1)
+            refusals = (refusal for by_key in self._refusals.values() for refusal in by_key.values())
+            if by_name := {name: messages[0] for found, name, messages in refusals if found == kind}:
+                yield _refusal_condition(kind, by_name)
 
     def _add_event(self, kind: str, **fields: Any) -> None:
         self.recent_events.append({"time": round(time.time(), 3), "kind": kind, **fields})
@@ -122,18 +128,9 @@ class Telemetry:
             logger.warning("container engine is unavailable: %s", detail, extra={"engine": path})
         self._add_event("engine_up" if up else "engine_away", engine=path, detail=detail)
 
-    def engine_event(self, path: str) -> None:
-        """Count an event received from an engine."""
-        self._events.labels(path).inc()
-
-    def resynced(self, path: str, running: int, unwatched: int) -> None:
-        """Record a full resync of an engine."""
-        self._listings.labels(path).inc()
-        self._running.labels(path).set(running)
-        self._unwatched.labels(path).set(unwatched)
-
-    def container_died(self, path: str, source: str, name: str, detail: str) -> None:
-        """Record a container exit. ``source`` is ``kernel`` or ``engine``."""
+    def container_died(self, path: str, source: str, id: str, name: str, detail: str) -> None:
+        """Record a container exit, which ends its refusals. ``source`` is ``kernel`` or ``engine``."""
+        self._refusals.pop(id, None)
         self._deaths.labels(path, source).inc()
         logger.info("container %s died: %s", name, detail, extra={"engine": path, "source": source})
         self._add_event("died", engine=path, container=name, detail=detail)
@@ -171,10 +168,6 @@ class Telemetry:
         logger.info("instance %s/%s/%s %s: %s", *key, _CHANGE_TEXTS.get(change, f"is now {change}"), detail)
         self._add_event(change, namespace=key[0], service=key[1], id=key[2], detail=detail)
 
-    def set_registered(self, count: int) -> None:
-        """Set the gauge of registered instances."""
-        self._registered.set(count)
-
     def leases_renewed(self, renewed: int, lost: int) -> None:
         """Record the result of a heartbeat batch."""
         self.registry_reachable()
@@ -210,39 +203,27 @@ class Telemetry:
         Args:
             key: the affected instance, if the container's other instances may still be registered.
         """
-        reported = self._refusals.setdefault((container, kind), {})
-        if reported.get(key) == (name, messages):
+        reported = self._refusals.setdefault(container, {})
+        if reported.get(key) == (kind, name, messages):
             return
-        reported[key] = name, messages
-        self._update_refused_gauge()
+        reported[key] = kind, name, messages
         self._refusals_total.labels(kind).inc()
         for message in messages:
             logger.warning("container %s is not registered: %s", name, message, extra={"container": container[:12]})
             self._add_event("refused", container=name, id=container[:12], detail=message)
 
-    def clear_refusals(self, container: str, *kinds: str, key: Key | None = None) -> None:
-        """Clear the refusals of these kinds, for one instance or for the whole container."""
-        for kind in kinds:
-            reported = self._refusals.get((container, kind), {})
-            reported.pop(key, None)
-            if key is None or not reported:
-                self._refusals.pop((container, kind), None)
-        self._update_refused_gauge()
-
-    def _update_refused_gauge(self) -> None:
-        self._refused.set(len({container for container, _ in self._refusals}))
+    def clear_refusal(self, container: str, key: Key | None = None) -> None:
+        """End the refusal that was reported with these arguments."""
+        self._refusals.get(container, {}).pop(key, None)
+        if not self._refusals.get(container):
+            self._refusals.pop(container, None)
 
 
-def _refusal_condition(kind: str, name: str, message: str, others: int) -> Condition:
+def _refusal_condition(kind: str, messages: dict[str, str]) -> Condition:
     """Describe the containers with one kind of refusal. Only the registry's refusals are not the container's fault."""
-    what = f"has not registered the container {name}{f' and {others} more' if others else ''}: {message}"
-    log = "The daemon's log on that host has the error of each container"
+    name, *others = messages
+    what = f"has not registered the container {name}{f' and {len(others)} more' if others else ''}: {messages[name]}"
+    log = f"On that host, {_LOG} has the error of each container"
     if kind == REJECTED_BY_REGISTRY:
         return Condition("registration", what, f"{_REJECTED_REMEDY}. {log}")
     return Condition("container_labels", what, f"create the container again with corrected labels. {log}", "advice")
-
-
-# Kinds of refusal, used as values of the metric label "kind".
-INVALID_LABELS: Final = "labels"
-ID_TAKEN: Final = "id_taken"
-REJECTED_BY_REGISTRY: Final = "registry"

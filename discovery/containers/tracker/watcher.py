@@ -14,30 +14,21 @@ import logging
 import signal
 from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final
 
 from discovery.containers.linux import pidfd
 from discovery.containers.model.container import Container
-from discovery.containers.model.desired import Claim, Key, Options, desired_state
+from discovery.containers.model.desired import Claim, Options, desired_state
 from discovery.containers.tracker.checker import ClaimChecker
 from discovery.containers.tracker.engine import EngineUnavailable, Event
 from discovery.containers.tracker.exits import ExitCauses
 from discovery.containers.tracker.inventory import CONCURRENT_INSPECTIONS_MAX, Inventory, Reader
 from discovery.containers.tracker.plan import Cause, ClaimSink
 from discovery.containers.tracker.tasks import TrackerTasks
-from discovery.containers.tracker.telemetry import ID_TAKEN, INVALID_LABELS, REJECTED_BY_REGISTRY, Telemetry
+from discovery.containers.tracker.telemetry import INVALID_LABELS, Telemetry
 from discovery.errors import FieldError
 
 logger: Final = logging.getLogger(__name__)
-
-_Incarnation = tuple[str, int]  # see Container.incarnation
-
-
-class _Watch(NamedTuple):
-    """The pidfd of one run of a container."""
-
-    incarnation: _Incarnation
-    process: pidfd.ProcessWatch
 
 
 class EngineWatcher(Reader):
@@ -62,19 +53,23 @@ class EngineWatcher(Reader):
         self.inventory: Final = inventory
         self.running: Final[dict[str, Container]] = {}
         self.on_exit: Callable[[], None] = lambda: None
+        self.checker: Final = ClaimChecker(sink, options.host, telemetry, tasks)
 
-        self._checker = ClaimChecker(sink, options.host, telemetry, tasks)
         self._options = options
         self._telemetry = telemetry
         self._on_resync = on_resync
         self._start_task = partial(tasks.spawn, "watcher")
         self._trusts_pids = False
         self._distrust_logged = False
-        self._watches: dict[str, _Watch] = {}
-        self._claims: dict[str, Sequence[Claim]] = {}
-        self._exited: dict[str, _Incarnation] = {}  # as the kernel reported; the engine may not know yet
+        self._watches: dict[str, pidfd.ProcessWatch] = {}  # of the runs in `running`
+        self._exited: dict[str, tuple[str, int]] = {}  # the runs whose end the engine may not know of yet
         self._exits = ExitCauses(inventory, sink, tasks, self.running, self._watches)
         inventory.readers.append(self)
+        telemetry.running.labels(inventory.engine.path).set_function(lambda: len(self.running))
+        telemetry.unwatched.labels(inventory.engine.path).set_function(self._count_unwatched)
+
+    def _count_unwatched(self) -> int:
+        return len(self.running.keys() - self._watches.keys())
 
     def on_connect(self) -> None:
         engine = self.inventory.engine
@@ -108,15 +103,13 @@ class EngineWatcher(Reader):
     def on_resync(self) -> None:
         for id in self._exited.keys() - self.inventory.containers.keys():
             del self._exited[id]
-        unwatched = len(self.running.keys() - self._watches.keys())
-        if unwatched and not self._trusts_pids and not self._distrust_logged:
+        if self._count_unwatched() and not self._trusts_pids and not self._distrust_logged:
             self._distrust_logged = True
             logger.info(
                 "cannot see the containers' processes, so exits are detected only through the engine's events; "
                 "run the tracker in the engine's PID namespace to detect them sooner",
                 extra={"engine": self.inventory.engine.path},
             )
-        self._telemetry.resynced(self.inventory.engine.path, len(self.running), unwatched)
         self._on_resync()
 
     # Starts and exits
@@ -125,15 +118,13 @@ class EngineWatcher(Reader):
         """Start to trust the engine's pids if this container's pid is valid here."""
         if not self._trusts_pids and pidfd.is_in_container_cgroup(container.pid, container.id):
             self._trusts_pids = True
-            unwatched = self.running.keys() - self._watches.keys()
-            if unwatched:
+            if self._count_unwatched():
                 self.inventory.request_resync()  # opens their pidfds
 
     def _on_running(self, container: Container) -> None:
         self._test_pid(container)
         self._exited.pop(container.id, None)
-        watch = self._watches.get(container.id)
-        if watch is None or watch.incarnation != container.incarnation:
+        if container.id not in self._watches or self.running[container.id].incarnation != container.incarnation:
             self._exits.note_new_run(container.id)
             self._close_watch(container.id)
             if self._trusts_pids and not self._watch_process(container):
@@ -153,12 +144,8 @@ class EngineWatcher(Reader):
             watch = pidfd.ProcessWatch(container.pid, lambda: self._on_process_exit(container))
         except pidfd.ProcessGone:
             self._exited[container.id] = container.incarnation
-            self._telemetry.container_died(
-                self.inventory.engine.path,
-                "kernel",
-                container.name,
-                "process is gone, but the engine reports it as running",
-            )
+            detail = "process is gone, but the engine reports it as running"
+            self._telemetry.container_died(self.inventory.engine.path, "kernel", container.id, container.name, detail)
             return False
         except OSError as error:
             logger.warning(
@@ -168,14 +155,13 @@ class EngineWatcher(Reader):
                 error,
             )
             return True
-        self._watches[container.id] = _Watch(container.incarnation, watch)
+        self._watches[container.id] = watch
         self.inventory.schedule_inspection(container.id)
         return True
 
     def _close_watch(self, id: str) -> None:
-        watch = self._watches.pop(id, None)
-        if watch is not None:
-            watch.process.close()
+        if watch := self._watches.pop(id, None):
+            watch.close()
 
     def _update_claims(self, container: Container) -> None:
         desired = desired_state(container, self._options, stopping=self._exits.is_draining(container))
@@ -187,10 +173,9 @@ class EngineWatcher(Reader):
         if errors:
             self._telemetry.report_refusal(container.id, container.name, INVALID_LABELS, *errors)
         else:
-            self._telemetry.clear_refusals(container.id, INVALID_LABELS)
+            self._telemetry.clear_refusal(container.id)
         detail = "; ".join(errors) if errors else desired.skipped
-        self._claims[container.id] = desired.claims
-        self._checker.set_claims(container.id, desired.claims, Cause(detail=detail))
+        self.checker.set_claims(container.id, desired.claims, Cause(detail=detail))
 
     def _on_not_running(self, id: str, inspection: Container | None) -> None:
         """Handle a container that the engine reports as stopped or missing."""
@@ -202,8 +187,7 @@ class EngineWatcher(Reader):
     def _on_process_exit(self, container: Container) -> None:
         """Handle a process exit reported by the pidfd."""
         self._exited[container.id] = container.incarnation
-        watch = self._watches.pop(container.id)
-        self._start_task(self._handle_exit(container, watch.process))
+        self._start_task(self._handle_exit(container, self._watches.pop(container.id)))
 
     async def _handle_exit(self, container: Container, watch: pidfd.ProcessWatch) -> None:
         """Wait briefly for the exit status, then deregister the container unless an engine event already did."""
@@ -215,21 +199,15 @@ class EngineWatcher(Reader):
             self._deregister(current, "kernel", self._exits.conclude(current, code, oom=oom))
 
     def _deregister(self, container: Container, source: str, cause: Cause) -> None:
-        self._claims.pop(container.id, None)
-        self._telemetry.container_died(self.inventory.engine.path, source, container.name, cause.detail)
-        self._telemetry.clear_refusals(container.id, INVALID_LABELS, ID_TAKEN, REJECTED_BY_REGISTRY)
-        self._checker.set_claims(container.id, (), cause)
+        self._telemetry.container_died(self.inventory.engine.path, source, container.id, container.name, cause.detail)
+        self.checker.set_claims(container.id, (), cause)
         self.on_exit()
 
     def visible(self) -> Iterator[tuple[int, Sequence[Claim]]]:
         """Yield the pid and the claims of each registered container whose pid is valid here."""
-        for id, container in self.running.items():
-            if id in self._watches and self._claims.get(id):
-                yield container.pid, self._claims[id]
-
-    def failing(self) -> Iterator[Key]:
-        """Yield the instances whose last probe has failed."""
-        return self._checker.failing()
+        for id, (claims, _) in self.checker.claims.items():
+            if id in self._watches:
+                yield self.running[id].pid, claims
 
     def has_exited(self, container: Container) -> bool:
         """Return whether the kernel has reported the exit of a container that may still be in ``running``."""
@@ -238,7 +216,7 @@ class EngineWatcher(Reader):
     def close(self) -> None:
         """Close all pidfds."""
         for watch in self._watches.values():
-            watch.process.close()
+            watch.close()
 
 
 def _format_error(error: FieldError) -> str:

@@ -134,7 +134,7 @@ def test_start_timestamp_is_recent() -> None:
     ],
 )
 def test_container_cgroup_is_recognized_by_id(group: str, container: bool) -> None:
-    assert pidfd._is_container_cgroup(group) is container
+    assert bool(pidfd._CONTAINER_CGROUP.search(group)) is container
 
 
 def test_oom_counter_paths_cover_cgroup_v1_and_v2() -> None:

@@ -5,9 +5,12 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+import socket
 from collections.abc import AsyncIterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import aiohttp
 import pytest
@@ -15,12 +18,16 @@ from click.testing import CliRunner
 
 from discovery.cli.daemon.track import default_host
 from discovery.cli.root import group
+from discovery.client.async_http import AsyncClient
+from discovery.containers.link import short_path
+from discovery.containers.model.messages import Greeting, Status
 from discovery.containers.model.settings import TrackerSettings
-from discovery.containers.model.settings_rules import validate_settings
 from discovery.containers.tracker import main
+from discovery.containers.tracker.daemon import Daemon
 from discovery.containers.tracker.main import Tracker
 from harness.api.registry import MemoryRegistry
 from harness.api.server import serving
+from harness.cluster.nodes import free_port
 from harness.containers.samples import ID, inspection
 from harness.fakes.container_daemon import FakeDaemon
 from harness.fakes.container_engine import FakeEngine
@@ -36,8 +43,8 @@ async def running_agent(tmp_path: Path) -> AsyncIterator[Tracker]:
         bad = "f" * 64
         engine.containers[bad] = inspection(Id=bad, State=state, Config={"Labels": {"discovery.port": "x"}})
         ready = asyncio.Event()
-        settings = TrackerSettings((engine.url,), ("http://127.0.0.1:1",), "h1", listen="127.0.0.1:0")
-        agent = Tracker(settings, ready.set)
+        settings = TrackerSettings((engine.url,), "h1", listen=f"127.0.0.1:{free_port()}")
+        agent = Tracker(settings, AsyncClient(["http://127.0.0.1:1"]), ready.set)
         stop = asyncio.Event()
         task = asyncio.create_task(agent.run(stop))
         async with asyncio.timeout(30):
@@ -49,9 +56,7 @@ async def running_agent(tmp_path: Path) -> AsyncIterator[Tracker]:
 
 
 async def get(agent: Tracker, path: str) -> Any:
-    assert agent.listen_address is not None
-    host, port = agent.listen_address
-    async with aiohttp.ClientSession() as session, session.get(f"http://{host}:{port}{path}") as response:
+    async with aiohttp.ClientSession() as session, session.get(f"http://{agent._settings.listen}{path}") as response:
         assert response.status == 200
         return await (response.json() if response.content_type == "application/json" else response.text())
 
@@ -77,7 +82,7 @@ async def test_tracker_of_a_daemon_registers_before_it_obeys_an_early_stop(
     monkeypatch.setattr("discovery.containers.tracker.main.ADOPTION_S_MAX", 60)
     async with FakeEngine(tmp_path / "engine.sock") as engine, FakeDaemon(tmp_path).serving() as daemon:
         engine.containers[ID] = inspection(State={"Status": "running", "Pid": os.getpid(), "StartedAt": "1"})
-        daemon.greet(TrackerSettings((engine.url,), (), "h1"))
+        daemon.greet(TrackerSettings((engine.url,), "h1"))
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})  # as during its imports
         signal.raise_signal(signal.SIGTERM)
 
@@ -88,11 +93,12 @@ async def test_tracker_of_a_daemon_registers_before_it_obeys_an_early_stop(
 
 async def test_tracker_without_containers_notices_that_the_registry_is_back(tmp_path):
     async with FakeEngine(tmp_path / "engine.sock") as engine, serving(MemoryRegistry()) as api:
-        tracker = Tracker(TrackerSettings((engine.url,), (f"http://127.0.0.1:{api.port}",), "h1", listen="127.0.0.1:0"))
+        settings = TrackerSettings((engine.url,), "h1", listen=f"127.0.0.1:{free_port()}")
+        tracker = Tracker(settings, AsyncClient([f"http://127.0.0.1:{api.port}"]))
         tracker._telemetry.registry_unreachable("timed out")
         stop = asyncio.Event()
         task = asyncio.create_task(tracker.run(stop))
-        await until(lambda: tracker._swept_engines and tracker.listen_address)
+        await until(lambda: tracker._swept_engines)
         metrics = await get(tracker, "/metrics")
         stop.set()
         await task
@@ -100,11 +106,38 @@ async def test_tracker_without_containers_notices_that_the_registry_is_back(tmp_
     assert "discovery_containers_registry_up 1.0" in metrics
 
 
+async def test_process_of_a_daemon_works_on_without_its_metrics_port(tmp_path):
+    async with FakeEngine(tmp_path / "engine.sock") as engine, FakeDaemon(tmp_path).serving() as daemon:
+        with socket.create_server(("127.0.0.1", 0)) as other:
+            daemon.greet(TrackerSettings((engine.url,), "h1", listen=f"127.0.0.1:{other.getsockname()[1]}"))
+            stop = asyncio.Event()
+            process = asyncio.create_task(main.serve(tmp_path, stop))
+            await until(lambda: process.done() or Status in daemon.received)
+            stop.set()
+            await process
+
+    [advice] = daemon.received[Status].conditions
+    assert "containers.listen" in advice.remedy
+
+
+async def test_daemon_with_other_settings_gets_no_status_from_the_old_process(tmp_path):
+    with short_path(tmp_path) as path:
+        calls = []
+        daemon = Daemon(path, on_new_settings=lambda: calls.append("restart"))
+        daemon._greeted(Greeting(TrackerSettings((), "h1")))
+        daemon.on_greeting = lambda: calls.append("report")
+
+        daemon._greeted(Greeting(TrackerSettings((), "h2")))
+
+    assert calls == ["restart"]
+    assert not daemon.is_greeted
+
+
 async def test_background_task_exception_terminates_agent(tmp_path: Path) -> None:
     async def fail() -> None:
         raise KeyError("internal error")
 
-    agent = Tracker(TrackerSettings((f"unix://{tmp_path}/none",), ("http://127.0.0.1:1",), "h1"))
+    agent = Tracker(TrackerSettings((f"unix://{tmp_path}/none",), "h1"), AsyncClient(["http://127.0.0.1:1"]))
     agent._tasks.spawn("test", fail())
     with pytest.raises(ExceptionGroup):
         await asyncio.wait_for(agent.run(asyncio.Event()), 30)
@@ -121,17 +154,19 @@ async def test_background_task_exception_terminates_agent(tmp_path: Path) -> Non
         "ssh://h:22",
         "unix://relative",
         "unix:///",
-        "/run/docker.sock",
     ],
 )
 def test_engine_url_must_be_a_socket_or_a_tcp_address(url: str) -> None:
-    assert "unix:///path/to/socket" in validate_settings(TrackerSettings((url,), (), "h1"))[0]
+    result = CliRunner().invoke(group, ["track", "--engine", url])
+    assert result.exit_code == 2
+    assert "unix:///path/to/socket" in result.output
 
 
 @pytest.mark.parametrize(
     ("options", "expected"),
     [
         ([], "Missing option '--engine'"),
+        (["--engine", ","], "no engine configured"),
         (
             ["--engine", "tcp://proxy"],
             "invalid engine URL 'tcp://proxy': use unix:///path/to/socket or tcp://HOST:PORT",
@@ -150,33 +185,36 @@ def test_invalid_option_is_a_usage_error(options: list[str], expected: str) -> N
     assert expected in " ".join(result.output.replace("│", " ").split())
 
 
-def test_options_become_settings_and_token_stays_in_its_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    token, captured = tmp_path / "token", list[TrackerSettings]()
+@pytest.fixture
+def started(monkeypatch):
+    """What `discovery track` starts, in place of the log and the tracker."""
+    parts = SimpleNamespace(log=Mock(), tracker=Mock())
+    monkeypatch.setattr("discovery.cli.daemon.track.log.setup", parts.log)
+    monkeypatch.setattr(main, "Tracker", parts.tracker)
+    monkeypatch.setattr(main, "run_until_signal", lambda job: job(None))
+    return parts
+
+
+def test_options_become_settings_and_token_stays_in_its_file(tmp_path: Path, started: Any) -> None:
+    token = tmp_path / "token"
     token.write_text("web.secret")
-    monkeypatch.setattr("discovery.cli.daemon.track.log.setup", lambda *_, **__: None)
-    monkeypatch.setattr("discovery.containers.tracker.main.run", lambda settings, ready: captured.append(settings))
     arguments = ["--engine", "unix:///d", "--host", "h", "--token-file", str(token), "--log-format", "json"]
     result = CliRunner().invoke(group, ["track", *arguments, "--log-level", "error"])
     assert result.exit_code == 0, result.output
-    [actual] = captured
-    assert (actual.host, actual.token, actual.token_file) == ("h", "", str(token))
-    assert (actual.log_format, actual.log_level) == ("json", "error")
+    settings, client, _ = started.tracker.call_args.args
+    assert settings.host == "h"
+    assert client.token == ""
+    assert client._token_file == str(token)
+    assert started.log.call_args.args == ("json", "error")
 
 
 @pytest.mark.parametrize("flag", ["compose", "registrator", "registrator_internal", "registrator_strict"])
-def test_source_option_is_off_by_default_and_becomes_a_setting(flag: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    captured = list[TrackerSettings]()
-    monkeypatch.setattr("discovery.cli.daemon.track.log.setup", lambda *_, **__: None)
-    monkeypatch.setattr("discovery.containers.tracker.main.run", lambda settings, ready: captured.append(settings))
+def test_source_option_is_off_by_default_and_becomes_a_setting(flag: str, started: Any) -> None:
     for options in ([], [f"--{flag.replace('_', '-')}"]):
         assert CliRunner().invoke(group, ["track", "--engine", "tcp://[::1]:2375/", *options]).exit_code == 0
+    captured = [call.args[0] for call in started.tracker.call_args_list]
     assert [getattr(settings, flag) for settings in captured] == [False, True]
     assert captured[0].engines == ("tcp://[::1]:2375",)
-
-
-def test_settings_require_an_engine() -> None:
-    assert validate_settings(TrackerSettings((), (), "h1"))
-    assert not validate_settings(TrackerSettings(("unix:///run/docker.sock",), (), "h1"))
 
 
 def test_default_host_distinguishes_machines_with_same_hostname(

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from discovery.containers.model.desired import Claim, Key
-from discovery.containers.tracker.plan import DIED, Cause, Planner, Register, Registered, Remove, SetStatus, Update
+from discovery.containers.tracker.plan import DIED, Cause, Planner, Put, Registered, Remove, SetStatus
 
 WEB: Key = ("default", "web", "web-0")
 
@@ -27,7 +27,7 @@ def as_registered(source: Claim, lease: str = "L") -> Registered:
 def test_new_claim_is_registered() -> None:
     planner = Planner()
     assert planner.set_claims("c1", [claim()]) == {WEB}
-    assert planner.next_action(WEB) == Register(claim())
+    assert planner.next_action(WEB) == Put(claim())
 
 
 def test_matching_registration_needs_no_action() -> None:
@@ -44,7 +44,7 @@ def test_status_change_alone_uses_set_status() -> None:
     planner.set_claims("c1", [claim(status="draining")])
     assert planner.next_action(WEB) == SetStatus(claim(status="draining"), as_registered(claim()))
     planner.set_claims("c1", [claim(address="new", status="draining")])
-    assert isinstance(planner.next_action(WEB), Update)
+    assert isinstance(planner.next_action(WEB), Put)
 
 
 def test_exited_container_is_removed_with_cause() -> None:
@@ -61,7 +61,7 @@ def test_exit_during_registration_is_removed_with_cause() -> None:
     """A container can be resolvable, and be killed, before the response to its registration arrives."""
     planner = Planner()
     planner.set_claims("c1", [claim()])
-    assert planner.next_action(WEB) == Register(claim())
+    assert planner.next_action(WEB) == Put(claim())
     planner.set_claims("c1", [], Cause(DIED, "exit 1"))
     planner.mark_registered(WEB, as_registered(claim()))  # the response arrives after the exit
     assert planner.next_action(WEB) == Remove(as_registered(claim()), Cause(DIED, "exit 1"))
@@ -75,9 +75,10 @@ def test_exit_during_registration_is_removed_with_cause() -> None:
 def test_cause_is_forgotten_when_registration_fails() -> None:
     planner = Planner()
     planner.set_claims("c1", [claim()])
-    assert planner.next_action(WEB) == Register(claim())
+    assert planner.next_action(WEB) == Put(claim())
     planner.set_claims("c1", [], Cause(DIED, "exit 1"))
     assert planner.next_action(WEB) is None
+    planner.mark_settled(WEB)
     planner.mark_registered(WEB, as_registered(claim()))
     assert planner.next_action(WEB) == Remove(as_registered(claim()), Cause())
 
@@ -88,18 +89,18 @@ def test_holder_keeps_contested_id_until_it_exits() -> None:
     planner.mark_registered(WEB, as_registered(claim("c2")))
     planner.set_claims("c1", [claim("c1", started_at="1")])
     assert planner.next_action(WEB) is None
-    assert [loser.container for loser in planner.rejected_claims(WEB)] == ["c1"]
+    assert planner.owner(WEB).container == "c2"
     planner.set_claims("c2", [], Cause(DIED, "x"))
     assert isinstance(planner.next_action(WEB), Remove)
     planner.mark_lost(WEB, "L")
-    assert planner.next_action(WEB) == Register(claim("c1"))
+    assert planner.next_action(WEB) == Put(claim("c1"))
 
 
 def test_oldest_container_wins_free_id() -> None:
     planner = Planner()
     planner.set_claims("c2", [claim("c2", started_at="2")])
     planner.set_claims("c1", [claim("c1", started_at="1")])
-    assert planner.next_action(WEB) == Register(claim("c1", started_at="1"))
+    assert planner.next_action(WEB) == Put(claim("c1", started_at="1"))
 
 
 @pytest.mark.parametrize(
@@ -126,9 +127,9 @@ def test_registration_is_outdated_only_if_its_container_lost_an_endpoint(change:
     planner.set_claims("c1", [claim(**body | change)])
 
     assert planner.may_renew(WEB) != is_outdated
-    assert isinstance(planner.next_action(WEB), Update)
+    assert isinstance(planner.next_action(WEB), Put)
     planner.abandon(WEB)
-    assert isinstance(planner.next_action(WEB), Remove if is_outdated else Update)
+    assert isinstance(planner.next_action(WEB), Remove if is_outdated else Put)
 
 
 def test_loss_of_older_lease_is_ignored() -> None:
@@ -183,9 +184,9 @@ class Registry(RuleBasedStateMachine):
             assert self.registered.pop(key) == action.current
             self.planner.mark_lost(key, action.current.lease)
         else:
-            assert isinstance(action, Register) == (key not in self.registered)
-            self.leases += isinstance(action, Register)
-            lease = f"L{self.leases}" if isinstance(action, Register) else action.current.lease
+            assert action.current == self.registered.get(key)
+            self.leases += action.current is None
+            lease = f"L{self.leases}" if action.current is None else action.current.lease
             self.registered[key] = msgspec.structs.replace(as_registered(action.claim), lease=lease)
             self.planner.mark_registered(key, self.registered[key])
 

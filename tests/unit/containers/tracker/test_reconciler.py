@@ -6,12 +6,14 @@ import asyncio
 import itertools
 from collections.abc import AsyncIterator
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
 from discovery import feature_levels
 from discovery.client import renewal
 from discovery.client.async_http import AsyncClient, Response, Unreachable
+from discovery.client.protocol import OUTCOME_UNKNOWN
 from discovery.command import Deregister, SetStatus
 from discovery.containers.model.desired import Claim, Key
 from discovery.containers.tracker import reconciler as reconciler_module
@@ -71,7 +73,7 @@ class Api(AsyncClient):
         response = await super().send(method, path, query, body, **options)
         if is_lost:
             self.loses_change, self.unreachable = False, True
-            raise Unreachable("the response was lost")
+            raise Unreachable("the response was lost", OUTCOME_UNKNOWN)
         return response
 
     @property
@@ -226,6 +228,23 @@ async def test_address_that_changes_back_is_reported_if_the_first_change_may_hav
     await until(lambda: api.instances["c1"].addresses == ("10.0.0.7",), 10)
 
 
+@pytest.mark.parametrize(("holder", "remaining"), [("c1", set()), ("other", {"web-0"})])
+async def test_registration_without_a_response_ends_with_its_container(reconciler, api, holder, remaining):
+    if holder == "other":
+        api.put(claim("other", id="web-0", host="h2"))
+    api.loses_change = True
+    reconciler.set_claims("c1", [claim(id="web-0")])
+    await until(lambda: len(api.paths("PUT")) > 1)
+    assert api.meta("web-0", "container.id") == holder
+
+    reconciler.set_claims("c1", [], Cause(DIED, "exit 0"))
+    api.unreachable = False
+    await until(lambda: reconciler.is_idle)
+
+    assert set(api.instances) == remaining
+    assert event_details(reconciler, "removed") == ([] if remaining else ["exit 0"])
+
+
 async def test_status_and_address_changes_keep_the_lease(reconciler: Reconciler, api: Api) -> None:
     reconciler.set_claims("c1", [claim()])
     await until(lambda: reconciler.planner.registered)
@@ -276,20 +295,25 @@ async def test_registration_under_previous_host_name_is_adopted_without_gap(
     await until(lambda: len(reconciler.planner.registered) == 2 or event_details(reconciler, "refused"))
     assert (api.lease("c1"), api.meta("c1", "container.host")) == (old["c1"], "h1")
     assert api.paths("DELETE") == []
-    assert reconciler.predecessors.qsize() == swept, "only a name that no other host can have is swept, and only once"
+
+    api.put(claim("e" * 12, host=host))
+    [previous] = reconciler.predecessors
+    await reconciler.sweep_predecessor(previous, AsyncMock(return_value=False))
+    assert ("e" * 12 not in api.instances) == swept, "only a name that no other host can have is swept"
 
 
 async def test_sweep_of_previous_agent_removes_only_its_exited_containers(reconciler: Reconciler, api: Api) -> None:
     exited, running, elsewhere, podman = (digit * 12 for digit in "abcd")
-    for id, host in ((exited, "old"), (running, "old"), (elsewhere, "h2")):
+    old = "0123456789ab"
+    for id, host in ((exited, old), (running, old), (elsewhere, "h2")):
         api.put(claim(id, host=host))
-    api.put(claim(podman, host="old"), **PODMAN)
-    api.put(claim("../info", id="odd", host="old"))
+    api.put(claim(podman, host=old), **PODMAN)
+    api.put(claim("../info", id="odd", host=old))
 
     async def is_running(id: str) -> bool:
         return id == running
 
-    await reconciler.sweep_predecessor(reconciler_module.Predecessor("old", ENGINE, ENGINE), is_running)
+    await reconciler.sweep_predecessor(reconciler_module.Predecessor(old, ENGINE, ENGINE), is_running)
     assert set(api.instances) == {running, elsewhere, podman, "odd"}
 
 
@@ -410,7 +434,7 @@ async def test_sweep_removes_only_exited_containers_of_this_host_and_engine(reco
     api.put(claim("lives"))
     api.put(claim("elsewhere", host="h2"))
     api.put(claim("podman"), **PODMAN)
-    assert await reconciler.sweep([ENGINE], ["lives"]) == 1
+    await reconciler.sweep([ENGINE], ["lives"])
     assert set(api.instances) == {"c1", "lives", "elsewhere", "podman"}
     assert api.last_removal[2]["reason"] == "container_died"
 

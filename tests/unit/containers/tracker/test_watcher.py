@@ -327,7 +327,7 @@ async def test_network_event_during_first_inspection_is_not_lost(
     await env.until(lambda: f"/containers/{ID}/json" in env.engine.requests)
     env.engine.containers[ID]["NetworkSettings"] = {"Networks": {"x": {"IPAddress": "10.9.0.1"}}}
     await env.engine.emit("connect", "network-id", kind="network", container=ID)
-    await env.until(lambda: ID in env.watcher.inventory._reinspect)
+    await env.until(lambda: env.watcher.inventory._inspecting[ID])
     env.engine.inspections_released.set()
     await env.until(lambda: env.reconciler.addresses.get(ID) == ["10.9.0.1"])
 
@@ -620,7 +620,7 @@ async def test_registrator_check_decides_the_status_and_stops_with_the_container
         assert "check failed: status 503" in env.events("warning")[-1]["detail"]
         env.processes[0].kill()
         await env.wait_for_state("container_died")
-        assert not env.watcher._checker._probes
+        assert not env.watcher.checker._probes
 
 
 @pytest.mark.parametrize(("host", "state"), [("10.0.0.9", "ready"), ("10.0.0.8", "not_ready")])

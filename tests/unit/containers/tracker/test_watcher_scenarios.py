@@ -19,7 +19,7 @@ from discovery.containers.model.releases import Release
 from discovery.containers.model.selection import Sources
 from discovery.containers.tracker import exits, inventory, watcher
 from discovery.containers.tracker.engine import EngineUnavailable, Event, Summary
-from discovery.containers.tracker.name_watcher import NameBoard, NameWatcher
+from discovery.containers.tracker.name_watcher import REMOVED_S, NameBoard, NameWatcher
 from discovery.containers.tracker.plan import DIED
 from discovery.containers.tracker.resolver_watcher import ResolverWatcher
 from discovery.containers.tracker.tasks import TrackerTasks
@@ -676,13 +676,13 @@ SHOP = Network("shop", "172.18.0.2", prefix_length=16, aliases=("redis",))
 
 
 @pytest.fixture
-def full(monkeypatch):
-    """A host with every reader of the inventory."""
+def full(monkeypatch, request):
+    """A host with every reader of the inventory. Its parameter is the saved names."""
     host = Host(monkeypatch, follows_all=True)
     host.is_local = False
     host.engine.networks["shop"] = EngineNetwork("bridge", subnets=("172.18.0.0/16",))
     monkeypatch.setattr("discovery.network.process.engines._is_foreign", lambda *_: False)
-    host.board = NameBoard(HostNames(), lambda names: None)
+    host.board = NameBoard(getattr(request, "param", HostNames()), lambda names: None)
     host.resolvers = ResolverWatcher(host.inventory, host.tasks, ["10.0.0.2:53"], "")
     host.local = LocalEngine(host.watcher, lambda: None)
     host.spawn(NameWatcher(host.inventory, host.board, host.options, lambda container: True).run())
@@ -708,6 +708,24 @@ def test_start_costs_one_inspection_and_one_listing_for_all_readers(full):
     assert project_names(full)["redis"] == ["172.18.0.0/16"]
     assert full.resolvers.flaws() == [(WEB.name, "servers")]
     assert {each.container.id for each in full.local.containers()} == {ID, OTHER}
+
+
+@pytest.mark.parametrize(
+    "full", [HostNames(project_names={ScriptedEngine.url: {"db": ["10.9.0.0/16"]}})], indirect=True
+)
+def test_name_of_a_removed_container_outlasts_it_and_a_restart_but_not_forever(full):
+    full.change(networks=(SHOP,))
+    full.start()
+    full.wait(10)
+    full.engine.containers.clear()
+    full.emit("destroy")
+
+    full.wait(REMOVED_S - 11)
+    assert project_names(full).keys() == {"db", "redis", WEB.name}
+    full.wait(10)
+    assert project_names(full).keys() == {"redis", WEB.name}
+    full.wait(2)
+    assert project_names(full) == {}
 
 
 def test_health_result_lists_no_networks(full):
