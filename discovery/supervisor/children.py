@@ -7,16 +7,13 @@ restarted when it exits, stopped when the node drains, and replaced during an up
 
 from __future__ import annotations
 
-import contextlib
 import os
 import selectors
-import signal
 import socket
 import subprocess
 import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from pathlib import Path
 from typing import Any, Final
 
 from discovery import limits
@@ -155,8 +152,6 @@ class Children:
         old_helpers = dict(handover.helpers)
         for helper in self.helpers:
             helper.adopt(old_helpers.pop(helper.name, 0))
-        if old_helpers and self._launch.config.containers.overlay:
-            self._replace_overlay_process()
         for child in (self.node, *self.helpers):
             if child.popen is not None:
                 spawn = self._spawn_node if child is self.node else partial(self._spawn_helper, child)
@@ -166,18 +161,6 @@ class Children:
             helper.adopt(old_helpers[helper.name])
         self.helpers.extend(obsolete)
         return upgrade.Rollout(upgrade.Switch(self.node, self.successors, obsolete), replaced, self._start_successor)
-
-    def _replace_overlay_process(self) -> None:
-        """Make the overlay's process load the installed version now, because that takes over from the tracker.
-
-        The new node process would ask for it too, but DNS holds the containers' queries for only 3 s after its start.
-        """
-        from discovery.containers import lock  # imported late, because the supervisor keeps what it loads
-        from discovery.containers.model import overlay_files
-
-        with contextlib.suppress(OSError):
-            if pid := lock.holder(Path(self._launch.config.data_dir, overlay_files.DIRECTORY)):
-                os.kill(pid, signal.SIGHUP)
 
     def cancel_successors(self) -> None:
         """Kill the successors that have not taken over."""

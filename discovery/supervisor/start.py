@@ -24,6 +24,8 @@ import msgspec
 
 from discovery.config.schema import Config, RawConfig
 from discovery.config.validation import check_exposure, read_secret
+from discovery.containers import lock
+from discovery.containers.model import overlay_files
 from discovery.errors import ConfigError, CorruptData, NotFound
 from discovery.supervisor import STARTUP_VARIABLE, main, old_daemon, read_config, upgrade, upgrade_status
 from discovery.supervisor.config_reader import Sources
@@ -52,6 +54,8 @@ def serve(config: Config, sources: Sources | None = None) -> int:
     except ConfigError as error:
         logger.error("cannot start the daemon: %s", error.detail)
         return 2
+    if config.containers.overlay:
+        _replace_unlinked_process(Path(config.data_dir, overlay_files.DIRECTORY))
     with contextlib.suppress(OSError):  # this process can supervise too, with more memory
         _execute_again(startup)
     return main.run(startup)
@@ -64,6 +68,16 @@ def _prepare(config: Config, sources: Sources | None) -> main.Startup:
     handover = upgrade.take_handover()
     directory = private_directory.create() if handover is None else process.PrivateDirectory(*handover.directory)
     return main.Startup(config, sources, handover, directory, secret, records, process.name())
+
+
+def _replace_unlinked_process(directory: Path) -> None:
+    """Make an overlay process of the previous release load the installed version. It would register nothing.
+
+    It must load while the node process does, because DNS holds the containers' queries for only 3 s after that.
+    """
+    with contextlib.suppress(OSError):  # the daemon reports its silence
+        if pid := lock.holder(directory, lock.WITHOUT_LINK):
+            os.kill(pid, signal.SIGHUP)
 
 
 def _execute_again(startup: main.Startup) -> None:
