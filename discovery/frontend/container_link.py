@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
-import signal
 import socket
 import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping
@@ -16,7 +14,6 @@ import msgspec
 
 from discovery import conditions
 from discovery.conditions import Condition
-from discovery.containers import lock
 from discovery.containers.link import API_SOCKET, LINK_SOCKET, Link, short_path
 from discovery.containers.model import host_names, overlay_files
 from discovery.containers.model.host_names import HostNames, HostProjects, NamesByEngine
@@ -25,6 +22,7 @@ from discovery.frontend.container_settings import tracker_settings
 from discovery.model import Doubt
 from discovery.security import LOCAL_TOKEN_FILE, client_tls
 from discovery.supervisor.launch import NodeSettings
+from discovery.system.saved_copy import SavedCopy
 from discovery.system.state_file import StateFile
 from discovery.system.tasks import wait_for_event
 
@@ -32,7 +30,6 @@ OnDoubts = Callable[[Mapping[tuple[str, str, str], Doubt]], None]
 
 SILENT_S_MAX: Final = 20.0
 CALLERS_S_MAX: Final = 5.0  # enough for a restart of the process
-CONNECT_S_MAX: Final = 1.5
 BYE_S_MAX: Final = 2.0
 RETRY_S: Final = 5.0
 STARTING: Final = Condition("tracker", "is starting its container tracker", "wait a few seconds", "advice")
@@ -53,33 +50,27 @@ class ContainerLink:
 
     Args:
         on_doubts: receives the instances whose containers seem to hang.
-        on_names_change: called when :attr:`names` may have changed.
+        on_names: called when :attr:`names` may have changed.
         on_report: called after each status.
     """
 
     def __init__(
-        self,
-        settings: NodeSettings,
-        on_doubts: OnDoubts,
-        on_names_change: Callable[[], None],
-        on_report: Callable[[], None],
-        clock: Callable[[], float] = time.monotonic,
+        self, settings: NodeSettings, on_doubts: OnDoubts, on_names: Callable[[], None], on_report: Callable[[], None]
     ) -> None:
         self._settings = settings
-        self._on_names_change = on_names_change
+        self._on_names_change = on_names
         self._on_report = on_report
-        self._clock = clock
         self._data_dir = Path(settings.config.data_dir)
         self._has_overlay = bool(settings.config.containers.overlay)
-        self._projects_file = StateFile(self._data_dir / host_names.PROJECTS_FILE, HostProjects())
-        self._names_file = StateFile[NamesByEngine](
-            self._data_dir / host_names.NAMES_FILE, {}, msgspec.json.Decoder(NamesByEngine).decode
-        )
-        self._names = HostNames(self._projects_file.value.by_engine, self._names_file.value).without_callers()
-        self._is_unsaved = asyncio.Event()
-        self._errors: dict[str, Condition] = {}
+        projects_file = StateFile(self._data_dir / host_names.PROJECTS_FILE, HostProjects())
+        decode_names = msgspec.json.Decoder(NamesByEngine).decode
+        names_file = StateFile[NamesByEngine](self._data_dir / host_names.NAMES_FILE, {}, decode_names)
+        self._saved_projects = SavedCopy(projects_file, "the names of its projects")
+        self._saved_names = SavedCopy(names_file, "the names of its projects")
+        self._names = HostNames(projects_file.value.by_engine, names_file.value).without_callers()
+        self._socket_errors: list[Condition] = []
         self._reported: tuple[Condition, ...] = (STARTING,)
-        self._reported_at = clock()
+        self._reported_at = time.monotonic()
         self._connection: asyncio.StreamWriter | None = None
         self._serving = asyncio.Lock()
         self._may_stop = asyncio.Event()
@@ -100,8 +91,8 @@ class ContainerLink:
         """Yield the conditions of the container process."""
         if not self._settings.tracker_socket:
             return
-        yield from self._errors.values()
-        if self._clock() - self._reported_at < SILENT_S_MAX:
+        yield from self._socket_errors or self._saved_projects.conditions or self._saved_names.conditions
+        if time.monotonic() - self._reported_at < SILENT_S_MAX:
             yield from self._reported
         else:
             yield SILENT_OVERLAY if self._has_overlay else SILENT
@@ -124,12 +115,13 @@ class ContainerLink:
         self._names = names
         self._has_own_names = True
         self._note_life()
-        self._is_unsaved.set()
+        self._saved_projects.set(HostProjects(names.without_callers().projects))
+        self._saved_names.set(names.project_names)
         self._on_names_change()
 
     def _on_status(self, status: Status) -> None:
         self._reported = status.conditions
-        self._reported_at = self._clock()
+        self._reported_at = time.monotonic()
         if self._has_own_names:
             was_silent = self._silence is None
             self._note_life()
@@ -141,17 +133,23 @@ class ContainerLink:
         """Serve the container process until canceled. ``serve_api`` accepts requests on a socket."""
         if not self._settings.tracker_socket:
             return
-        self._reported_at = self._clock()
-        with contextlib.ExitStack() as stack:
-            api, listener = await self._bind(stack)
-            await serve_api(api)
-            server = await asyncio.start_unix_server(self._serve, sock=listener)
-            stack.callback(server.close)
-            stack.callback(self._disconnect)
-            async with asyncio.TaskGroup() as group:
-                group.create_task(self._save_names())
-                if self._has_overlay:
-                    group.create_task(self._replace_unlinked_process())
+        self._reported_at = time.monotonic()
+        while True:
+            with contextlib.ExitStack() as stack:
+                try:
+                    self._directory.mkdir(0o700, exist_ok=True)
+                    directory = stack.enter_context(short_path(self._directory))  # the event loop looks at the paths
+                    api, listener = _listening(directory / API_SOCKET), _listening(directory / LINK_SOCKET)
+                except OSError as error:
+                    self._socket_errors = [conditions.unsaved("the sockets for its container process", error)]
+                else:
+                    self._socket_errors = []
+                    await serve_api(api)
+                    server = await asyncio.start_unix_server(self._serve, sock=listener)
+                    stack.callback(server.close)
+                    stack.callback(self._disconnect)
+                    await asyncio.gather(self._saved_projects.run(), self._saved_names.run())
+            await asyncio.sleep(RETRY_S)
 
     async def say_bye(self) -> None:
         """Have the process renew its leases, so that they have their whole TTL for the time without this daemon."""
@@ -159,21 +157,6 @@ class ContainerLink:
             self._may_stop.clear()
             self.link.send(Bye())
             await wait_for_event(self._may_stop, BYE_S_MAX)
-
-    async def _bind(self, stack: contextlib.ExitStack) -> tuple[socket.socket, socket.socket]:
-        while True:
-            try:
-                self._directory.mkdir(0o700, exist_ok=True)
-                with contextlib.ExitStack() as attempt:
-                    directory = attempt.enter_context(short_path(self._directory))
-                    sockets = _listening(directory / API_SOCKET), _listening(directory / LINK_SOCKET)
-                    stack.enter_context(attempt.pop_all())  # the event loop looks at the sockets' paths
-            except OSError as error:
-                self._errors["sockets"] = conditions.unsaved("the sockets for its container process", error)
-                await asyncio.sleep(RETRY_S)
-            else:
-                self._errors.pop("sockets", None)
-                return sockets
 
     def _disconnect(self) -> None:
         if self._connection is not None:
@@ -191,36 +174,13 @@ class ContainerLink:
             self._has_own_names = False
             self._may_stop.set()
 
-    async def _replace_unlinked_process(self) -> None:
-        """Make an overlay process of the previous release load the installed version. It would register nothing."""
-        await asyncio.sleep(CONNECT_S_MAX)
-        with contextlib.suppress(OSError):  # its silence is reported
-            if self._connection is None and (pid := lock.holder(self._directory)):
-                os.kill(pid, signal.SIGHUP)
-
-    async def _save_names(self) -> None:
-        while True:
-            await self._is_unsaved.wait()
-            self._is_unsaved.clear()
-            names = self._names.without_callers()
-            try:
-                await asyncio.to_thread(self._projects_file.save, HostProjects(names.projects), durable=False)
-                await asyncio.to_thread(self._names_file.save, names.project_names, durable=False)
-            except OSError as error:
-                self._errors["names"] = conditions.unsaved("the names of its projects", error)
-                self._is_unsaved.set()
-                await asyncio.sleep(RETRY_S)
-            else:
-                self._errors.pop("names", None)
-
 
 def _listening(path: Path) -> socket.socket:
     path.unlink(missing_ok=True)  # that of the previous main process
     with contextlib.ExitStack() as stack:
-        sock = stack.enter_context(socket.socket(socket.AF_UNIX))
+        sock = stack.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK))
         sock.bind(str(path))
         path.chmod(0o600)
         sock.listen()
-        sock.setblocking(False)
         stack.pop_all()
     return sock

@@ -13,7 +13,6 @@ import msgspec
 
 import discovery
 from discovery import conditions, limits, model
-from discovery.api.request.backends import ServedRegistry
 from discovery.config.addresses import WILDCARDS, is_wildcard, split_address
 from discovery.frontend.container_link import ContainerLink, OnDoubts
 from discovery.frontend.own_addresses import AddressWatch
@@ -21,12 +20,13 @@ from discovery.frontend.own_network import NetworkWatch
 from discovery.naming.environments import namespace_in
 from discovery.network.daemon.address_installer import AddressInstaller
 from discovery.registry.agent_directory import AgentDirectory
+from discovery.registry.served import ServedRegistry
 from discovery.reserved_keys.agents import AgentInfo
 from discovery.supervisor.launch import NodeSettings
 from discovery.system import host
 from discovery.system.tasks import BackgroundTasks
 from discovery.traffic.hosts import Host
-from discovery.traffic.projects import CallerGroup, ContainerService
+from discovery.traffic.projects import ContainerService
 from discovery.validation.address_rules import canonical_host, host_rule
 
 TRACKER_WAIT_S: Final = 5.0  # how long DNS queries wait for the first report of the container tracker
@@ -61,8 +61,7 @@ class OwnHost:
         self.on_agent: Callable[[AgentInfo], None] = lambda agent: None
         self._on_new_network = on_new_network
         self._network = NetworkWatch(settings.config, dns_addresses(settings))
-        self.containers = ContainerLink(settings, on_doubts, self._on_container_names, self._on_tracker_report)
-        self._project_callers = self.containers.names.project_callers(settings.config.containers.engines)
+        self.containers = ContainerLink(settings, on_doubts, self._refresh_network, self._on_tracker_report)
         self._has_tracker_report = False
         self.has_current_addresses = asyncio.Event()
         self.has_current_addresses.set()
@@ -102,10 +101,11 @@ class OwnHost:
 
         own = Host(agent.name, agent.address, network, agent.locality, service_addresses=self._installer.state)
         AgentDirectory.of(self._registry).set_own(own)
+        containers = self._settings.config.containers
         for_workers = msgspec.structs.replace(
             own,
-            project_callers=self._project_callers,
-            caller_projects=self._caller_projects(),
+            project_callers=self.containers.names.project_callers(containers.engines),
+            caller_projects=self.containers.names.callers(containers.engines) if containers.private_projects else {},
             awaits_tracker=not self.has_current_addresses.is_set(),
         )
         self._registry.hub.set_own_host(for_workers)
@@ -123,10 +123,6 @@ class OwnHost:
             self.has_current_addresses.set()
             self._refresh_network()
 
-    def _on_container_names(self) -> None:
-        self._project_callers = self.containers.names.project_callers(self._settings.config.containers.engines)
-        self._refresh_network()
-
     def _on_tracker_report(self) -> None:
         self._has_tracker_report = True
         reported = self.agent.network.project_names if self.agent.network else ()
@@ -138,13 +134,9 @@ class OwnHost:
         containers = self._settings.config.containers
         return self.containers.names.services(containers.engines) if containers.private_projects else ()
 
-    def _caller_projects(self) -> dict[str, CallerGroup]:
-        containers = self._settings.config.containers
-        return self.containers.names.callers(containers.engines) if containers.private_projects else {}
-
     def _contested_names(self) -> tuple[str, ...]:
         """Return the project names that services have too. Registering all would cost a write for each container."""
-        names = list(self._project_callers)
+        names = list(self.containers.names.project_callers(self._settings.config.containers.engines))
         if self._has_tracker_report:  # until then, the store may still be loading
             store = self._registry.store
             namespaces = {"default", namespace_in(self._settings.config.containers.environment, "default")}

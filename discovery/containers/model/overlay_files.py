@@ -62,6 +62,10 @@ class BalancedService(msgspec.Struct, frozen=True, gc=False, array_like=True):
     name: str
     ports: dict[str, tuple[Backend, ...]] = {}
 
+    def backends(self) -> list[Backend]:
+        """Return the instances of all ports."""
+        return [backend for port in self.ports.values() for backend in port]
+
 
 class Services(msgspec.Struct, frozen=True):
     """The service addresses, as the daemon wants them on this host.

@@ -3,19 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import math
 import time
 from collections.abc import Callable, Iterator
+from itertools import islice
 from pathlib import Path
 from typing import Final
 
 from msgspec.structs import replace
 
-from discovery import conditions, limits
+from discovery import limits
 from discovery.agent.view import HostView
 from discovery.api.agents.overlay_hosts import OverlayReader
-from discovery.api.request.backends import ServedRegistry
 from discovery.conditions import Condition
 from discovery.config.schema import Config
 from discovery.containers.link import Link
@@ -23,11 +22,13 @@ from discovery.containers.model import overlay_files
 from discovery.containers.model.messages import Peers
 from discovery.containers.model.overlay_files import Report, Services, is_recent
 from discovery.model import ChangeSet
-from discovery.network.daemon.address_plan import AddressPlan, Surroundings
+from discovery.network.daemon.address_plan import AddressPlan
 from discovery.registry.agent_directory import AgentDirectory
+from discovery.registry.served import ServedRegistry
 from discovery.reserved_keys import core_keys, openings, overlay_blocks, service_addresses
 from discovery.reserved_keys.agents import stored_settings
 from discovery.reserved_keys.core_keys import ALIVE
+from discovery.system.saved_copy import SavedCopy
 from discovery.system.state_file import StateFile
 from discovery.system.tasks import wait_for_event
 from discovery.traffic.hosts import AddressState
@@ -35,6 +36,7 @@ from discovery.traffic.selection import Position
 
 TICK_S: Final = 2.0
 PAUSE_S: Final = 0.02  # between two rounds, so that a burst of changes is written once
+SERVICES_PER_STEP: Final = 100
 CONFIRM_INTERVAL_S: Final = 100.0
 TROUBLE_S_MAX: Final = 15.0
 """How long DNS answers with addresses that may not work. Callers that start with their host must get them too."""
@@ -72,27 +74,22 @@ class AddressInstaller:
         self._registry = registry
         self._on_change = on_change
         self._range = config.containers.overlay
-        self._position = Position(config.id, config.agent.locality)
+        self._name = config.id
         self._agents = AgentDirectory.of(registry)
         self._view = HostView.of(registry)
         self._woken = asyncio.Event()
 
         directory = Path(config.data_dir, overlay_files.DIRECTORY)
-        self._file = StateFile(directory / overlay_files.SERVICES, Services())
-        self._is_unsaved = asyncio.Event()
-        self._services = self._file.value
+        self._saved = SavedCopy(StateFile(directory / overlay_files.SERVICES, Services()), "the service addresses")
+        self._services = replace(self._saved.value, is_saved_copy=True)
         # The rules outlast a restart, so what was last reported about them holds until the process connects.
         self._report = StateFile(directory / overlay_files.REPORT, Report()).value
         self._has_new_peers = True
-        self._peers_sent_s = -math.inf
-        self._plan = AddressPlan(self._file.value, self._range)
+        self._plan = AddressPlan(self._services, self._range, Position(config.id, config.agent.locality))
         self._is_planning = False  # not before the store is current: it may be older than the file
-        self._has_unsent_slots = False
-        self._error: OSError | None = None
 
         self._agents_version = (-1, -1)
         self._failed: tuple[str, ...] = ()
-        self._inner_subnets: tuple[str, ...] = ()
         self._trouble: Condition | None = None
         self._trouble_since_s = math.inf
         self._ticked_s = -math.inf
@@ -107,8 +104,7 @@ class AddressInstaller:
 
     def conditions(self) -> Iterator[Condition]:
         """Yield why this host's callers do not get the service addresses."""
-        if self._error is not None:
-            yield conditions.unsaved("the service addresses", self._error)
+        yield from self._saved.conditions
         if self._trouble is not None and self._plan.by_address and not self.is_balancing:
             yield self._trouble
 
@@ -122,7 +118,7 @@ class AddressInstaller:
             self._has_new_peers |= must_wake and change.name.startswith(_PEER_KEYS)
         if self._is_planning and (must_wake or self._plan.by_address):
             self._plan.applied(change_set.changes, time.time())
-            must_wake |= self._plan.has_work
+            must_wake |= bool(self._plan.due)
         if must_wake:
             self._woken.set()
 
@@ -154,34 +150,30 @@ class AddressInstaller:
     async def run(self) -> None:
         """Follow the registry and the container process until canceled."""
         if self._range:
-            self._link.send(replace(self._services, is_saved_copy=True))
-        saving = asyncio.create_task(self._save())
-        try:
+            self._link.send(self._services)
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._saved.run(pause_s=SAVE_INTERVAL_S))  # writing it costs as much as all services
             while True:
                 self._woken.clear()
                 await self.step()
                 await asyncio.sleep(PAUSE_S)
                 await wait_for_event(self._woken, TICK_S if self._range else None)
-        finally:
-            saving.cancel()
-            if self._is_unsaved.is_set():
-                with contextlib.suppress(OSError):
-                    self._file.save(self._services, durable=False)
 
     async def step(self) -> None:
         """Bring the container process and the attributes up to date."""
         self._follow_agents()
         if self._range:
+            if time.monotonic() - self._ticked_s >= TICK_S:
+                self._ticked_s = time.monotonic()
+                self._plan.review(self._plan.in_doubt)
+                self._has_new_peers |= bool(self._failed)  # the removal of a failed host changes no key of the overlay
             self._send_peers()
             await self._update_services()
         self._publish()
 
     def _send_peers(self) -> None:
-        # The removal of a failed host changes no key of the overlay.
-        may_have_lost_peers = bool(self._failed) and time.monotonic() - self._peers_sent_s >= TICK_S
-        if self._registry.store.history and (self._has_new_peers or may_have_lost_peers):
+        if self._registry.store.history and self._has_new_peers:
             self._has_new_peers = False
-            self._peers_sent_s = time.monotonic()
             reader = OverlayReader(self._registry.store, self._agents, self._registry.is_member)
             self._link.send(Peers.of(reader.view()))
 
@@ -189,8 +181,9 @@ class AddressInstaller:
         version = (self._agents.version, self._agents.hosts.version)
         if version != self._agents_version:
             self._agents_version = version
-            self._failed = tuple(name for name in self._agents.failed() if name != self._position.agent)
-            self._inner_subnets = self._agents.hosts.inner_subnets(self._range) if self._range else ()
+            self._failed = tuple(name for name in self._agents.failed() if name != self._name)
+            if self._range:
+                self._plan.set_inner_subnets(self._agents.hosts.inner_subnets(self._range))
 
     def _is_current(self) -> bool:
         return bool(self._registry.store.history) and self._registry.has_leader()
@@ -201,58 +194,33 @@ class AddressInstaller:
             if not self._is_current() or any("reads" in problem.areas for problem in self._registry.readiness()):
                 return
             self._is_planning = True
-            self._has_unsent_slots = True  # the process may have newer ones than the saved copy
             plan.replaced(store, time.time())
-        plan.set_failed(store, self._failed, time.time())
-        plan.set_surroundings(store, Surroundings(self._position, self._inner_subnets, self.silent_peers))
-        if time.monotonic() - self._ticked_s >= TICK_S:
-            self._ticked_s = time.monotonic()
-            plan.tick(time.time())
+        plan.set_missing_hosts(store, self._failed, self.silent_peers, time.time())
 
-        while plan.has_work:
-            self._has_unsent_slots |= plan.step(self._view.store_of(plan.next_services()), time.time())
-            if not plan.has_due_work:
-                break
-            await asyncio.sleep(0)
-        if plan.has_work:
-            self._woken.set()
+        while services := list(islice(plan.due, SERVICES_PER_STEP)):
+            seen = self._view.store_of(services)
+            for service in services:
+                plan.step(seen, service, time.time())
+            if plan.due:
+                await asyncio.sleep(0)
         if self._is_current():
-            plan.confirm(time.time())
+            plan.confirmed_s = time.time()
         self._send_services()
 
     def _send_services(self) -> None:
         plan, sent = self._plan, self._services
-        if not plan.by_address and not sent.by_address and not self._has_unsent_slots:
-            return
-        wanted = replace(
-            sent,
-            revision=plan.revision,
-            failed_s=plan.failed_s,
-            suspect_hosts=tuple(sorted(self._registry.store.suspect_hosts)),
-            history=plan.history,
+        suspects = tuple(sorted(self._registry.store.suspect_hosts))
+        wanted = Services(
+            sent.version, plan.revision, sent.confirmed_s, plan.failed_s, suspects, plan.history, plan.by_address
         )
         is_confirmation_due = not 0 <= plan.confirmed_s - sent.confirmed_s < CONFIRM_INTERVAL_S
-        if self._has_unsent_slots or wanted != sent or is_confirmation_due:
-            self._has_unsent_slots = False
+        if wanted != sent or is_confirmation_due:
             self._services = replace(
                 wanted, version=time.time_ns(), confirmed_s=plan.confirmed_s, by_address=plan.by_address.copy()
             )
             self._link.send(self._services)
             if plan.by_address or sent.by_address:
-                self._is_unsaved.set()
-
-    async def _save(self) -> None:
-        """Keep a copy for the next start. Writing it costs as much as all services, so it may lag."""
-        while True:
-            await self._is_unsaved.wait()
-            self._is_unsaved.clear()
-            try:
-                await asyncio.to_thread(self._file.save, self._services, durable=False)
-                self._error = None
-            except OSError as error:
-                self._error = error.with_traceback(None)
-                self._is_unsaved.set()
-            await asyncio.sleep(SAVE_INTERVAL_S)
+                self._saved.set(self._services)
 
     def _find_trouble(self) -> Condition | None:
         report, sent = self._report, self._services

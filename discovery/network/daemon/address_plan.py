@@ -8,8 +8,7 @@ failed. It is dropped before its cluster address can have a new owner.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from itertools import islice
-from typing import Final, NamedTuple
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -26,17 +25,8 @@ GRACE_S: Final = 15.0
 """The time in which a lease's expiry may turn out to be its agent's, and in which a returned agent restores it."""
 RESTORE_S: Final = 30.0
 """The time after a restore in which trackers or leases remove the containers that have stopped since the backup."""
-SERVICES_PER_STEP: Final = 100
 
 Service = tuple[str, str]
-
-
-class Surroundings(NamedTuple):
-    """What the slots of all services depend on. ``inner_subnets`` is as in :func:`balancing.endpoint`."""
-
-    position: Position
-    inner_subnets: tuple[str, ...] = ()
-    silent_peers: tuple[str, ...] = ()
 
 
 def candidates(store: Store, namespace: str, name: str) -> list[Instance]:
@@ -65,7 +55,7 @@ def service_of(change: Change) -> Service | None:
 
 
 class AddressPlan:
-    """The slots of all service addresses. Report the changes of the store, and call :meth:`step` while it has work.
+    """The slots of all service addresses. Report the changes of the store, and call :meth:`step` while some are due.
 
     Args:
         saved: the file of the previous process.
@@ -73,53 +63,42 @@ class AddressPlan:
 
     Attributes:
         by_address: it also has the addresses that a restore has forgotten, because callers may still use them.
-        revision: all addresses up to this revision are in ``by_address``.
-        confirmed_s, failed_s, history: see :class:`Services`.
+        due: the services that have changed since they were planned.
+        in_doubt: those whose slots depend on the time, each with the end of its grace. Review them every few seconds.
+        revision, confirmed_s, failed_s, history: see :class:`Services`. They hold once no service is due.
     """
 
-    def __init__(self, saved: Services, cidr: str) -> None:
+    def __init__(self, saved: Services, cidr: str, position: Position) -> None:
         self.by_address: Final = dict(saved.by_address)
+        self.due: Final[set[Service]] = set()
+        self.in_doubt: dict[Service, float] = {}
         self.revision = saved.revision
-        self.failed_s = dict(saved.failed_s)
+        self.failed_s = saved.failed_s
         self.confirmed_s = saved.confirmed_s
         self.history = saved.history
         self._range = cidr
-        self._restored_s: float | None = None  # during RESTORE_S
-        self._latest_revision = saved.revision
-        self._surroundings = Surroundings(Position())
+        self._position = position
+        self._inner_subnets: tuple[str, ...] = ()
+        self._silent_peers: tuple[str, ...] = ()
+        self._restore_ends_s = 0.0
         self._addresses: Final[dict[Service, set[str]]] = {}
         for address, entry in self.by_address.items():
             self._addresses.setdefault((entry.namespace, entry.name), set()).add(address)
-        self._due: Final[set[Service]] = set()
-        self._backlog: Final[set[Service]] = set()  # these can wait for those that are due
-        self._in_doubt: Final[set[Service]] = set()  # those whose slots depend on the time
         self._ended: Final[dict[Service, set[str]]] = {}  # the IDs of instances that somebody has removed
-        self._grace_until_s: Final[dict[Service | str, float]] = {}  # by service or by host
-        self._startup_grace_until_s = 0.0
         self._subnet_users: Final[SubnetUsers[Service]] = SubnetUsers()
-
-    @property
-    def has_due_work(self) -> bool:
-        """Whether a change of a service is not in the plan yet."""
-        return bool(self._due)
-
-    @property
-    def has_work(self) -> bool:
-        """Whether anything is left to do."""
-        return bool(self._due or self._backlog)
 
     # Input
 
     def replaced(self, store: Store, now_s: float) -> None:
         """Start again from a store whose earlier changes are unknown."""
         if self.history and store.history != self.history:
-            self._restored_s = now_s
+            self._restore_ends_s = now_s + RESTORE_S
         self.history = store.history
-        self._latest_revision = 0
+        self.revision = 0
         for key, record in store.keys(service_addresses.PREFIX):
             self._take_record(key, record)
-        self._due.update(self._addresses)
-        self._startup_grace_until_s = now_s + GRACE_S
+        self.due.update(self._addresses)
+        self.in_doubt = dict.fromkeys(self._addresses, now_s + GRACE_S)
 
     def applied(self, changes: Iterable[Change], now_s: float) -> None:
         """Note the changes of one revision, or those between the store and this host's view."""
@@ -129,14 +108,14 @@ class AddressPlan:
             service = service_of(change)
             is_stale_mark = change.resource == "key" and bool(sync_keys.stale_site(change.name))
             if is_stale_mark or service == DEFAULTS_SERVICE:
-                self._backlog.update(self._addresses)
+                self.due.update(self._addresses)
             if service is None or service not in self._addresses:
                 continue
-            self._due.add(service)
+            self.due.add(service)
             if change.resource != "instance" or change.kind != "delete":
                 continue
             if change.reason == "expired":
-                self._grace_until_s[service] = now_s + GRACE_S
+                self.in_doubt[service] = now_s + GRACE_S
             else:
                 self._ended.setdefault(service, set()).add(change.name)
 
@@ -151,7 +130,7 @@ class AddressPlan:
         if service is not None:
             self.by_address.setdefault(record.address, BalancedService(*service))
             self._addresses.setdefault(service, set()).add(record.address)
-            self._latest_revision = max(self._latest_revision, record.revision)
+            self.revision = max(self.revision, record.revision)
 
     def _release(self, address: str) -> None:
         entry = self.by_address.pop(address)
@@ -159,112 +138,65 @@ class AddressPlan:
         self._addresses[service].remove(address)
         if not self._addresses[service]:
             del self._addresses[service]
-        self._due.add(service)
+        self.due.add(service)
 
-    def set_surroundings(self, store: Store, surroundings: Surroundings) -> None:
-        """Note what all services depend on."""
-        before, self._surroundings = self._surroundings, surroundings
-        self._review_hosts(store, set(before.silent_peers) ^ set(surroundings.silent_peers))
-        if before.inner_subnets != surroundings.inner_subnets:
-            self._backlog.update(self._subnet_users.affected(before.inner_subnets, surroundings.inner_subnets))
-        if before.position != surroundings.position:
-            self._backlog.update(self._addresses)
+    def set_inner_subnets(self, subnets: tuple[str, ...]) -> None:
+        """Note the overlay's range and the container bridges of its hosts."""
+        self.due.update(self._subnet_users.affected(self._inner_subnets, subnets))
+        self._inner_subnets = subnets
 
-    def set_failed(self, store: Store, hosts: Collection[str], now_s: float) -> None:
-        """Note the agents whose leases have expired."""
+    def set_missing_hosts(self, store: Store, failed: Collection[str], silent: tuple[str, ...], now_s: float) -> None:
+        """Note the agents whose leases have expired, and the hosts that the tunnel does not reach."""
         before = self.failed_s
-        self.failed_s = {host: before.get(host, self.confirmed_s) for host in hosts}
-        for host in before.keys() - hosts:
-            self._grace_until_s[host] = now_s + GRACE_S
-        self._review_hosts(store, before.keys() ^ set(hosts))
-
-    def _review_hosts(self, store: Store, hosts: Iterable[str]) -> None:
-        for host in hosts:
+        for host in (before.keys() ^ set(failed)) | (set(self._silent_peers) ^ set(silent)):
             self.review((each.spec.namespace, each.spec.service) for each in store.host_instances(host))
+        self.failed_s = {host: before.get(host, self.confirmed_s) for host in failed}
+        self._silent_peers = silent
+        if returned := before.keys() - failed:
+            for entry in self.by_address.values():
+                if any(backend.host in returned for backend in entry.backends()):
+                    self.in_doubt[entry.namespace, entry.name] = now_s + GRACE_S
 
     def review(self, services: Iterable[Service]) -> None:
         """Plan some services again."""
-        self._due.update(service for service in services if service in self._addresses)
-
-    def tick(self, now_s: float) -> None:
-        """Let time pass. Call this every few seconds."""
-        self._due.update(self._in_doubt)
-        if self._restored_s is not None and now_s - self._restored_s >= RESTORE_S:
-            self._restored_s = None
-        for subject in [subject for subject, until_s in self._grace_until_s.items() if until_s <= now_s]:
-            del self._grace_until_s[subject]
-
-    def confirm(self, now_s: float) -> None:
-        """Note that the store is current."""
-        if not self._due:
-            self.confirmed_s = now_s
+        self.due.update(service for service in services if service in self._addresses)
 
     # Planning
 
-    def next_services(self) -> list[Service]:
-        """Return the services that the next :meth:`step` plans."""
-        queue = self._due or self._backlog
-        return list(islice(queue, SERVICES_PER_STEP))
-
-    def step(self, store: Store, now_s: float) -> bool:
-        """Plan some services, and return whether that has changed ``by_address``."""
-        services = self.next_services()
-        self._due.difference_update(services)
-        self._backlog.difference_update(services)
-        changes = [self._plan(store, service, now_s) for service in services]
-        if not self._due:
-            self.revision = self._latest_revision
-        return any(changes)
-
-    def _plan(self, store: Store, service: Service, now_s: float) -> bool:
-        self._in_doubt.discard(service)
+    def step(self, store: Store, service: Service, now_s: float) -> None:
+        """Plan a service that is due."""
+        self.due.remove(service)
+        grace_ends_s = self.in_doubt.pop(service, 0.0)
         ended = self._ended.pop(service, set())
         addresses = self._addresses.get(service)
-        if addresses is None:
+        if addresses is None:  # its address was released
             self._subnet_users.note(service, ())
-            return True  # its address was released
+            return
 
         previous = [self.by_address[address] for address in sorted(addresses)]
-        specs = candidates(store, *service)
+        published = specs = candidates(store, *service)
         self._subnet_users.note(service, balancing.plain_addresses(specs))
-        if self._restored_s is not None:
-            specs = self._without_revived(store, service, specs, previous)
+        if now_s < self._restore_ends_s:
+            specs = _without_revived(store, specs, previous)
         ports = self._selected(store, service, specs)
         for entry in previous:
             for port in entry.ports.keys() - ports.keys():
                 last = (backend for backend in entry.ports[port] if backend.id not in ended)
-                ports[port] = tuple(self._kept(store, service, port, last, now_s))
+                ports[port] = tuple(self._kept(store, service, port, last, now_s < grace_ends_s))
         entry = BalancedService(*service, dict(_without_lapsed(ports, now_s)))
 
-        if any(each.unconfirmed_s is not None for backends in entry.ports.values() for each in backends):
-            self._in_doubt.add(service)
-        self.by_address.update(dict.fromkeys(addresses, entry))
-        return any(each != entry for each in previous)
-
-    def _without_revived(
-        self, store: Store, service: Service, specs: list[Instance], previous: list[BalancedService]
-    ) -> list[Instance]:
-        """Leave out the containers that only a backup knows. Their cluster addresses may have new owners."""
-        known = {(each.id, each.address) for entry in previous for port in entry.ports.values() for each in port}
-
-        def is_revived(spec: Instance) -> bool:
-            record = store.instance(spec.namespace, spec.service, spec.id)
-            address = dict(spec.meta).get(reach.CLUSTER_ADDRESS)
-            is_from_backup = record is not None and record.mod_revision <= store.base
-            return is_from_backup and address is not None and (spec.id, address) not in known
-
-        remaining = [spec for spec in specs if not is_revived(spec)]
-        if len(remaining) < len(specs):
-            self._in_doubt.add(service)
-        return remaining
+        if len(specs) < len(published) or any(backend.unconfirmed_s is not None for backend in entry.backends()):
+            self.in_doubt[service] = grace_ends_s
+        if any(each != entry for each in previous):  # an entry that stays the same object is quick to compare
+            self.by_address.update(dict.fromkeys(addresses, entry))
 
     def _selected(self, store: Store, service: Service, specs: list[Instance]) -> dict[str, tuple[Backend, ...]]:
-        position, inner_subnets, silent_peers = self._surroundings
-        if silent_peers:
-            specs = [marks.behind_tunnel(spec, silent_peers) for spec in specs]
+        if self._silent_peers:
+            specs = [marks.behind_tunnel(spec, self._silent_peers) for spec in specs]
         record = store.service(*service)
         policy = None if record is None else record.spec.policy
-        shares = balancing.shares_by_port(specs, policy, position, store.min_healthy_ppm(*service), inner_subnets)
+        min_healthy_ppm = store.min_healthy_ppm(*service)
+        shares = balancing.shares_by_port(specs, policy, self._position, min_healthy_ppm, self._inner_subnets)
         return {port: tuple(map(self._backend, each)) for port, each in shares.items()}
 
     def _backend(self, share: balancing.Share) -> Backend:
@@ -274,22 +206,33 @@ class AddressPlan:
         return Backend(share.address, share.slots, share.instance.id, host, unconfirmed_s)
 
     def _kept(
-        self, store: Store, service: Service, port: str, last: Iterable[Backend], now_s: float
+        self, store: Store, service: Service, port: str, last: Iterable[Backend], has_grace: bool
     ) -> Iterator[Backend]:
         """Yield those of a port's last instances that may have left only because their host's daemon is down."""
         for backend in last:
             has_failed = backend.host in self.failed_s
             record = store.instance(*service, backend.id)
             if record is None:
-                graces = (self._grace_until_s.get(subject, 0) for subject in (service, backend.host))
-                grace_until_s = max(self._startup_grace_until_s, *graces)
-                may_run = bool(backend.host) and (has_failed or now_s < grace_until_s)
+                may_run = bool(backend.host) and (has_failed or has_grace)
             else:
                 may_run = has_failed and record.spec.local and record.spec.status == "not_ready"
             if not may_run or _is_held(store, service, backend) or _has_successor(store, service, port, backend):
                 continue
             since_s = self.failed_s.get(backend.host, self.confirmed_s)
             yield backend if backend.unconfirmed_s is not None else replace(backend, unconfirmed_s=since_s)
+
+
+def _without_revived(store: Store, specs: list[Instance], previous: list[BalancedService]) -> list[Instance]:
+    """Leave out the containers that only a backup knows. Their cluster addresses may have new owners."""
+    known = {(backend.id, backend.address) for entry in previous for backend in entry.backends()}
+
+    def is_revived(spec: Instance) -> bool:
+        record = store.instance(spec.namespace, spec.service, spec.id)
+        address = dict(spec.meta).get(reach.CLUSTER_ADDRESS)
+        is_from_backup = record is not None and record.mod_revision <= store.base
+        return is_from_backup and address is not None and (spec.id, address) not in known
+
+    return [spec for spec in specs if not is_revived(spec)]
 
 
 def _is_held(store: Store, service: Service, backend: Backend) -> bool:

@@ -178,7 +178,10 @@ class Kernel:
                 self._balancing = None
             # A firewall reload removes the rule. New tables reset the counters, so the drops since then do not count.
             was_reloaded = _set_accept_rule(self._range)
-            if before is None or was_reloaded or not self._has_tables():
+            if before is None or was_reloaded:
+                before = self._ruleset = None
+            elif nftables.contents() != self._contents:
+                logger.info("restoring the overlay's rules, which another program has changed")
                 before = self._ruleset = None
         self._set_rules(rules.ruleset(plan))
         self._balance(before, plan)
@@ -186,8 +189,8 @@ class Kernel:
         port_commands = list(links.port_commands(plan, state))
         with contextlib.suppress(CommandFailed):  # a port goes away with its container
             _batch("ip -force", port_commands)
-        has_new_callers = before is None or not _callers(plan) <= _callers(before)
-        if plan.access is not None and (port_commands or has_new_callers):
+        has_new_callers = before is None or not plan.access.sources.items() <= before.access.sources.items()
+        if port_commands or has_new_callers:
             conntrack.forget_unidentified_flows(plan)
 
         if self._link != _describe_link(plan.tunnel, state):
@@ -289,17 +292,6 @@ class Kernel:
             self.dropped_calls += new_drops
             self._dropped_in_table += new_drops
         return False
-
-    def _has_tables(self) -> bool:
-        """Return whether the tables are as they were installed."""
-        if nftables.contents() == self._contents:
-            return True
-        logger.info("restoring the overlay's rules, which another program has changed")
-        return False
-
-
-def _callers(plan: KernelPlan) -> set[object]:
-    return set() if plan.access is None else set(plan.access.sources.items())
 
 
 def _describe_link(tunnel: Tunnel, state: HostState) -> object:

@@ -79,8 +79,7 @@ def forwarding_commands(tunnel: Tunnel, installed: set[str]) -> Iterator[str]:
 def port_commands(plan: KernelPlan, state: HostState) -> Iterator[str]:
     """Yield the ``ip`` commands that open new bridge ports to calls. Run them once the plan's rules exist."""
     bridges = {each.bridge for target in plan.targets.values() for each in target.attachments}
-    if plan.access is not None:
-        bridges.update(caller.bridge for caller in plan.access.local)
+    bridges.update(caller.bridge for caller in plan.access.local)
     for link in state.links:
         if link.master not in bridges:
             continue

@@ -106,7 +106,7 @@ class Planner:
         self._services = services
         for address in changed:
             self._unconfirmed_s.pop(address, None)
-            backends = _backends(services.get(address))
+            backends = services[address].backends() if address in services else []
             self._subnet_users.note(address, (backend.address for backend in backends))
             if times := [backend.unconfirmed_s for backend in backends if backend.unconfirmed_s is not None]:
                 self._unconfirmed_s[address] = times
@@ -144,10 +144,6 @@ class Planner:
 
 def _name(service: BalancedService | None) -> tuple[str, str] | None:
     return None if service is None else (service.namespace, service.name)
-
-
-def _backends(service: BalancedService | None) -> list[Backend]:
-    return [] if service is None else [backend for port in service.ports.values() for backend in port]
 
 
 def _slots_of(

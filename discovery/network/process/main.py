@@ -45,6 +45,7 @@ from discovery.network.process.cluster_addresses import ClusterAddresses
 from discovery.network.process.engines import LocalEngine
 from discovery.network.process.membership import OverlayMembership
 from discovery.system import process
+from discovery.system.saved_copy import SavedCopy
 from discovery.system.state_file import StateFile
 from discovery.system.tasks import wait_for_event
 from discovery.traffic.projects import CallerGroup, GroupAddress
@@ -90,9 +91,9 @@ class Overlay:
         self._membership = OverlayMembership(
             daemon.client, directory, settings.agent, settings.overlay, self._on_host_change
         )
-        self._report_file = StateFile(directory / overlay_files.REPORT, Report())
-        self._report = self._report_file.value
-        self.sink = ClusterAddresses(sink, self._report.containers)
+        # Without its copy, the next process only waits longer for its first round.
+        self._report = SavedCopy(StateFile(directory / overlay_files.REPORT, Report()), "its report")
+        self.sink = ClusterAddresses(sink, self._report.value.containers)
         self.has_started = False
         self._ledger_file = StateFile(directory / LEDGER_FILE, ledger.Ledger())
         self._ledger = self._ledger_file.value
@@ -104,12 +105,13 @@ class Overlay:
         self._state = HostState()
         self._applied: KernelPlan | None = None  # while the kernel is known to agree with it
         self._probes = Probes(self._woken.set)
-        self._logged: Sequence[Condition] = ()
         self._failing_since_s = math.inf
         self._dropped_at_s = -math.inf
         tasks.spawn("main", self._probes.run())
         tasks.spawn("main", self._probes.verify_doubts())
         tasks.spawn("main", self._membership.run())
+        tasks.spawn("main", self._membership.saved.run(durable=True))
+        tasks.spawn("main", self._report.run())
         tasks.spawn("main", self._run())
         self._link.on(Peers, lambda peers: self._membership.offer(peers.cluster()))
         self._link.on(Services, self._on_services)
@@ -132,13 +134,14 @@ class Overlay:
 
     def has_rules(self, container: Container) -> bool:
         """Return whether a container has its rules, or is known to get none for now."""
-        entry = self._report.containers.get(container.id)
-        has_entry = entry is not None and entry.started_at == container.started_at
-        return has_entry or any(engine.error for engine in self._engines)
+        entry = self._report.value.containers.get(container.id)
+        if entry is not None and entry.started_at == container.started_at:
+            return True
+        return any(engine.error and container.id in engine.inventory.containers for engine in self._engines)
 
     def conditions(self) -> Sequence[Condition]:
         """Return what is wrong with the network."""
-        return [*(self._report.conditions if self.has_started else ()), *self._membership.conditions()]
+        return [*(self._report.value.conditions if self.has_started else ()), *self._membership.conditions()]
 
     async def finish(self) -> None:
         """Wait for the change of the rules that is under way, and begin no other."""
@@ -149,6 +152,7 @@ class Overlay:
         self._must_observe = True
         while True:
             self._woken.clear()
+            self._failing_since_s = min(self._failing_since_s, time.monotonic())  # an attempt that hangs counts too
             try:
                 async with self._in_round:
                     report = await self._reconcile()
@@ -159,7 +163,7 @@ class Overlay:
                 self._must_observe = True
             else:
                 self._failing_since_s = math.inf
-                await self._publish(report)
+                self._publish(report)
                 await wait_for_event(self._woken, CHECK_INTERVAL_S)
 
     async def _wait_for_engines(self) -> None:
@@ -175,11 +179,6 @@ class Overlay:
     def _containers(self) -> dict[str, Inspected]:
         return {each.container.id: each for engine in self._engines for each in engine.containers()}
 
-    def _without_tunnel(self, raised: Sequence[Condition]) -> Report:
-        self._probes.peers = ()
-        entries = {id: ClusterAddress(each.container.started_at) for id, each in self._containers().items()}
-        return Report(block="", containers=entries, conditions=conditions.bounded(raised))
-
     async def _reconcile(self) -> Report:
         needs_repair = await self._poll()
         if needs_repair or self._must_observe:
@@ -187,7 +186,7 @@ class Overlay:
             await self._observe()
 
         state, settings = self._state, self._settings
-        membership, path_mtus = self._membership.value, self._probes.path_mtus
+        membership, path_mtus = self._membership.saved.value, self._probes.path_mtus
         tunnel, raised = plan_tunnel(
             membership, state, settings.overlay, settings.overlay_public, path_mtus, settings.environment
         )
@@ -197,7 +196,8 @@ class Overlay:
             await asyncio.to_thread(control.remove)
         if membership.own is None and not self._membership.conditions():
             return Report()  # the first block is on its way, so the registrations wait for their cluster addresses
-        return self._without_tunnel(raised)
+        self._probes.peers = ()
+        return self._without_new_rules(Report(), raised)
 
     async def _poll(self) -> bool:
         """Note dropped calls, and return whether the rules need a repair that no event has asked for."""
@@ -267,7 +267,7 @@ class Overlay:
         targets: Collection[Target],
         callers: Mapping[Caller, CallerGroup | None],
     ) -> access.Access:
-        cluster = self._membership.value.cluster
+        cluster = self._membership.saved.value.cluster
         blocks = {peer.block for peer in tunnel.peers}
         peers = [host for host in cluster.hosts if host.block in blocks]
         inputs = (replace(tunnel.own, group_addresses=groups), peers, list(targets), callers, cluster.openings)
@@ -328,20 +328,18 @@ class Overlay:
     async def _handle_failure(self, error: OSError) -> None:
         """Report a failure that lasts. The last rules are still right for the containers that they know."""
         is_closed = await asyncio.to_thread(control.close_unguarded_tunnel)
-        self._failing_since_s = min(self._failing_since_s, time.monotonic())
         if time.monotonic() - self._failing_since_s < FAILING_S_MAX:
             logger.info("retrying a change of the overlay: %s", error)
             return
+        last = self._report.value
+        what = "cannot change the overlay's rules, so new containers and changes of access must wait"
         if is_closed:
-            failed = Condition("overlay", f"cannot set up the overlay: {error}", KERNEL_REMEDY)
-            await self._publish(self._without_tunnel([control.missing_program() or failed]))
-            return
-        what = f"cannot change the overlay's rules, so new containers and changes of access must wait: {error}"
-        failed = Condition("overlay", what, KERNEL_REMEDY)
-        await self._publish(self._with_last_rules([control.missing_program() or failed]))
+            self._probes.peers = ()
+            last, what = Report(), "cannot set up the overlay"
+        failed = control.missing_program() or Condition("overlay", f"{what}: {error}", KERNEL_REMEDY)
+        self._publish(self._without_new_rules(last, [failed]))
 
-    def _with_last_rules(self, raised: Sequence[Condition]) -> Report:
-        last = self._report
+    def _without_new_rules(self, last: Report, raised: Sequence[Condition]) -> Report:
         entries = {}
         for id, inspected in self._containers().items():
             unmapped = ClusterAddress(inspected.container.started_at)
@@ -349,15 +347,15 @@ class Overlay:
             entries[id] = entry if entry.started_at == unmapped.started_at else unmapped
         return replace(last, containers=entries, conditions=conditions.bounded(raised))
 
-    async def _publish(self, report: Report) -> None:
-        before, self._report = self._report, report
+    def _publish(self, report: Report) -> None:
+        before = self._report.value
+        self._report.set(report)
         for id, entry in report.containers.items():
             if entry.address and entry != before.containers.get(id):
                 logger.info("mapped a cluster address", extra={"container": id[:12], "address": entry.address})
         for condition in report.conditions:
-            if condition not in self._logged:
+            if condition not in before.conditions or not self.has_started:
                 logger.warning("overlay needs attention: this host %s; %s", condition.what, condition.remedy)
-        self._logged = report.conditions
 
         self.sink.update(report.containers)
         if report.containers != before.containers or report.conditions != before.conditions:
@@ -365,9 +363,6 @@ class Overlay:
                 on_rules()
         if report != before or not self.has_started:
             self._link.send(replace(report, containers={}))
-        if report != self._report_file.value:
-            with contextlib.suppress(OSError):  # the next process then only waits longer for its first round
-                await asyncio.to_thread(self._report_file.save, report, durable=False)
         self.has_started = True
 
 

@@ -11,12 +11,12 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from discovery import conditions
-from discovery.client.async_http import AsyncClient, Response
+from discovery.client.async_http import AsyncClient
 from discovery.client.protocol import Unreachable, path
 from discovery.conditions import Condition
 from discovery.containers.model.overlay_files import BLOCK_REFUSED, MEMBERSHIP, Membership
 from discovery.reserved_keys.overlay_blocks import OVERLAP_REMEDY, OverlayHost, OverlayHosts, describe_overlaps
+from discovery.system.saved_copy import SavedCopy
 from discovery.system.state_file import StateFile
 from discovery.system.tasks import wait_for_event
 
@@ -32,7 +32,7 @@ class OverlayMembership:
     """The membership of the agent ``name`` in the overlay with the range ``cidr``.
 
     Attributes:
-        value: at first the saved one, so that a host has its tunnel without the cluster. ``on_change`` follows it.
+        saved: lets a host have its tunnel without the cluster. Run it as a task. ``on_change`` follows its value.
     """
 
     def __init__(
@@ -43,14 +43,13 @@ class OverlayMembership:
         self._woken = asyncio.Event()
         self._raised: Sequence[Condition] = ()
         self._client = client
-        self._file = StateFile(directory / MEMBERSHIP, Membership())
-        self.value = self._file.value
+        self.saved: Final = SavedCopy(StateFile(directory / MEMBERSHIP, Membership()), "the overlay's hosts")
         self._name = name
         self._range = cidr
 
     def conditions(self) -> Sequence[Condition]:
         """Return why this host has no block, or what is wrong with the range."""
-        return self._raised
+        return [*self._raised, *self.saved.conditions]
 
     def offer(self, cluster: OverlayHosts) -> None:
         """Take the daemon's view of the cluster."""
@@ -68,34 +67,23 @@ class OverlayMembership:
         """Act on the last view, and return whether nothing is left to do. Otherwise the last peers stay in use."""
         try:
             await self._update()
-            # A slow disk must not delay a deregistration.
-            await asyncio.to_thread(self._file.save, self.value)
-            return not self.value.is_refused
         except Unreachable as error:
-            if not self._saved_block():
-                remedy = "correct any other problem of this host or the cluster"
-                self._raised = [Condition("overlay", f"has no block of the overlay yet: {error}", remedy)]
-        except OSError as error:
-            self._raised = [conditions.unsaved("the overlay's hosts", error)]
-        return False
-
-    def _saved_block(self) -> str:
-        saved = self.value
-        if saved.own is None or saved.cluster.range != self._range:
-            return ""
-        return saved.own.block
+            remedy = "correct any other problem of this host or the cluster"
+            self._raised = [Condition("overlay", f"cannot claim its block of the overlay: {error}", remedy)]
+            return False
+        return not self.saved.value.is_refused
 
     def _own(self, cluster: OverlayHosts) -> OverlayHost | None:
         return next((host for host in cluster.hosts if host.name == self._name), None)
 
     async def _update(self) -> None:
-        saved, cluster = self.value, self._offered
-        block = self._saved_block()
+        saved, cluster = self.saved.value, self._offered
         if cluster is None:
             return
         if cluster.history == saved.cluster.history and cluster.revision < saved.cluster.revision:
             return  # the daemon is catching up
 
+        block = saved.own.block if saved.own is not None and saved.cluster.range == self._range else ""
         own = self._own(cluster)
         if own is None or own.block != block:
             body = {"range": self._range, "block": block}
@@ -105,7 +93,9 @@ class OverlayMembership:
                 self._raised = [Condition(BLOCK_REFUSED, what, _REFUSED_REMEDY)]
                 self._set(replace(saved, is_refused=True))
                 return
-            cluster = _hosts_in(response)
+            if not response.ok:
+                raise Unreachable(response.error_text())
+            cluster = msgspec.convert(response.value, OverlayHosts)
             if not block:
                 await asyncio.sleep(SPREAD_S)
 
@@ -116,8 +106,8 @@ class OverlayMembership:
             self._raised = _overlap_conditions(cluster)
 
     def _set(self, membership: Membership) -> None:
-        if membership != self.value:
-            self.value = membership
+        if membership != self.saved.value:
+            self.saved.set(membership)
             self._on_change()
 
 
@@ -126,9 +116,3 @@ def _overlap_conditions(cluster: OverlayHosts) -> list[Condition]:
         return []
     what = f"may send calls to the wrong container, because {describe_overlaps(cluster.range, cluster.overlaps)}"
     return [Condition("overlay_overlap", what, OVERLAP_REMEDY)]
-
-
-def _hosts_in(response: Response) -> OverlayHosts:
-    if not response.ok:
-        raise Unreachable(response.error_text())
-    return msgspec.convert(response.value, OverlayHosts)

@@ -6,8 +6,7 @@ fails or hangs, and the disk is full. A run is shorter than the quarantine, and 
 
 - No cluster address or service address that was ever published leads to a container of another service.
 - A service that nobody touches loses no call, unless the container process is away for long.
-- While both sides run, an exit is in the registry within a second. That excludes exits while the daemon is frozen:
-  it may then apply a registration that the process has given up on, which lasts until its lease expires.
+- While both sides run, an exit is in the registry within a second.
 - The first status that a restarted daemon gets, which releases DNS, comes after the exits that it has missed.
 - After the faults, each container is registered, has both addresses, and neither side reports a problem.
 """
@@ -111,7 +110,6 @@ class ContainerSimulation:
         self.journal: list[str] = []
         self.published: dict[str, str] = {}  # the service of each address that a caller may have cached
         self.guarded: set[str] = set()  # the addresses that must lose no call
-        self._may_linger: set[str] = set()  # the containers that have exited while the daemon was frozen
         self._seed = seed
         self._directory = directory
         self._sockets = Sockets(Network(self.world), dict.fromkeys(("process", "link", "api"), LOOPBACK))
@@ -200,7 +198,7 @@ class ContainerSimulation:
         registry: Any = _Registry(self.world, self.registry)
         self.registry = registry
         self._has_status = False
-        self.link = ContainerLink(settings, lambda doubts: None, lambda: None, self._on_status, self.daemon.time)
+        self.link = ContainerLink(settings, lambda doubts: None, lambda: None, self._on_status)
         self.installer = AddressInstaller(config, registry, self.link.link, lambda: None)
 
         async def serve_api(sock: Any) -> None:
@@ -212,7 +210,8 @@ class ContainerSimulation:
     def start_process(self) -> None:
         self.process = Process(self.world)
         directory = self._directory / overlay_files.DIRECTORY
-        serving = tracker.serve(directory, asyncio.Event(), partial(Overlay, directory))
+        self.stop_signal = asyncio.Event()
+        serving = tracker.serve(directory, self.stop_signal, partial(Overlay, directory))
         self._tasks[self.process] = [self.process.run(self.process.create_task, serving)]
 
     def kill(self, process: Process) -> None:
@@ -223,17 +222,6 @@ class ContainerSimulation:
         was_full, self.is_disk_full = self.is_disk_full, True  # a killed process saves nothing
         process.unwind()
         self.is_disk_full = was_full
-
-    def _freeze_daemon(self) -> None:
-        self._exited_before_freeze = self._exited()
-        self.daemon.freeze()
-
-    def _thaw_daemon(self) -> None:
-        self._may_linger |= self._exited() - self._exited_before_freeze
-        self.daemon.thaw()
-
-    def _exited(self) -> set[str]:
-        return {run.id for run in self.engine.runs.values() if run.exited_s is not None}
 
     # The plan
 
@@ -258,7 +246,7 @@ class ContainerSimulation:
         }
         daemon = {
             "kill the daemon": (lambda: self.kill(self.daemon), self.start_daemon),
-            "freeze the daemon": (self._freeze_daemon, self._thaw_daemon),
+            "freeze the daemon": (lambda: self.daemon.freeze(), lambda: self.daemon.thaw()),
         }
         fail, fill = partial(setattr, self.kernel, "failure"), partial(setattr, self, "is_disk_full")
         nft = {
@@ -347,7 +335,7 @@ class ContainerSimulation:
         instances = self._instances()
         for run in self.engine.runs.values():
             is_due = run.exited_s is not None and run.exited_s < self.world.now - EXIT_S_MAX
-            if is_due and run.id[:12] in instances and run.id not in self._may_linger:
+            if is_due and run.id[:12] in instances:
                 self._violate(f"{problem}: {run.name} has exited at {run.exited_s:.3f}, and is still registered")
 
     def _on_status(self) -> None:

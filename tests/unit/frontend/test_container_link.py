@@ -45,8 +45,8 @@ async def daemon_in(directory, anonymous="operate"):
     config = Config(id="h1", data_dir=str(directory), containers=Containers(engines=(URL,)))
     config = with_value(config, "http.anonymous", anonymous)
     settings = NodeSettings(config, "", "", "", (), -1, -1, "", {}, tracker_socket=str(directory / "news"))
-    daemon = SimpleNamespace(now=0.0, doubts=[], registry=MemoryRegistry())
-    daemon.link = ContainerLink(settings, daemon.doubts.append, lambda: None, lambda: None, lambda: daemon.now)
+    daemon = SimpleNamespace(doubts=[], registry=MemoryRegistry())
+    daemon.link = ContainerLink(settings, daemon.doubts.append, lambda: None, lambda: None)
     daemon.conditions = lambda: list(daemon.link.conditions())
     token = tokens.write_local_token(directory, "h1")
     api = ApiSettings(anonymous=anonymous, own=token, agent=AgentInfo("h1", "10.0.0.1"))
@@ -65,7 +65,7 @@ async def process_in(directory):
             yield process
 
 
-async def test_daemon_has_the_latest_report_of_its_tracker_and_notices_silence(tmp_path):
+async def test_daemon_has_the_latest_report_of_its_tracker_and_notices_silence(tmp_path, monkeypatch):
     async with daemon_in(tmp_path) as daemon, process_in(tmp_path) as process:
         assert daemon.conditions() == [container_link.STARTING]
 
@@ -74,7 +74,7 @@ async def test_daemon_has_the_latest_report_of_its_tracker_and_notices_silence(t
         await until(lambda: daemon.conditions() == [ENGINE])
         assert daemon.doubts == [{("default", "web", "c"): "queue"}]
 
-        daemon.now += container_link.SILENT_S_MAX
+        monkeypatch.setattr(container_link, "SILENT_S_MAX", 0)
         assert daemon.conditions() == [container_link.SILENT]
 
 

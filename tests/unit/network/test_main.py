@@ -3,6 +3,7 @@
 import asyncio
 import signal
 import socket
+import threading
 from functools import partial
 from ipaddress import IPv4Network
 from types import SimpleNamespace
@@ -30,6 +31,7 @@ from harness.waiting import until
 RANGE = "10.210.0.0/16"
 OWN = OverlayHost("n1", "10.0.0.1", "10.210.1.0/24")
 ADDRESS = "10.210.1.2"
+OTHER_ID = "b" * 64
 
 
 class FakeKernel:
@@ -115,12 +117,12 @@ class Host:
         StateFile(directory / overlay_files.MEMBERSHIP, Membership()).save(membership, durable=False)
         self.daemon.link.send(Services())
 
-    def greet(self, url=None, **options):
-        engines = (url or self.engine.tcp_url,)
-        self.daemon.greet(TrackerSettings(engines, (), OWN.name, overlay=RANGE, agent=OWN.name, **options))
+    def greet(self, *urls, **options):
+        engines = urls or (self.engine.tcp_url,)
+        self.daemon.greet(TrackerSettings(engines, OWN.name, overlay=RANGE, agent=OWN.name, **options))
 
-    def start(self, url=None, **options):
-        self.greet(url, **options)
+    def start(self, *urls, **options):
+        self.greet(*urls, **options)
         self.stop.clear()
         self.process = asyncio.create_task(tracker.serve(self.directory, self.stop, self._make_network))
 
@@ -299,6 +301,49 @@ async def test_restarted_container_is_not_mapped_until_its_networks_are_listed(r
     running.engine.error_statuses.clear()
     await until(running.address)
     assert not running.report().conditions
+
+
+async def test_engine_without_networks_does_not_end_the_wait_of_another_engines_container(host):
+    host.kernel.is_failing = True
+    async with FakeEngine(host.directory / "other.sock") as other:
+        other.error_statuses["/networks"] = 403
+        other.containers[OTHER_ID] = inspection(Id=OTHER_ID)
+        host.start(host.engine.tcp_url, other.tcp_url)
+        await until(lambda: other.requests.count("/networks") > 1 and "/networks" in host.engine.requests)
+        working, broken = (engine.inventory.containers for engine in host.overlay._engines)
+
+        assert host.overlay.has_rules(broken[OTHER_ID])
+        assert not host.overlay.has_rules(working[ID])
+
+        host.kernel.is_failing = False
+        await until(lambda: host.overlay.has_rules(working[ID]))
+        await host.end()
+
+
+async def test_stalled_copies_on_disk_hold_up_no_change(running, monkeypatch):
+    disk_responds = threading.Event()
+    monkeypatch.setattr(StateFile, "save", lambda *_, **__: disk_responds.wait())
+    try:
+        for number in (2, 3):
+            peer = OverlayHost(f"n{number}", f"10.0.0.{number}", f"10.210.{number}.0/24")
+            running.set_hosts(OWN, peer)
+            want_service(running, number, f"10.0.0.1{number}")
+            await until(lambda peer=peer: running.kernel.plans[-1].tunnel.peers == (peer,), 20)
+            await until(lambda number=number: running.daemon.received[Report].services_version == number, 20)
+    finally:
+        disk_responds.set()
+
+
+async def test_change_that_hangs_is_reported_when_it_first_fails(running, monkeypatch):
+    def hang(plan, state):
+        running.now += main.FAILING_S_MAX
+        raise OSError("timed out")
+
+    monkeypatch.setattr(main, "RETRY_S", 3600)
+    monkeypatch.setattr(running.kernel, "apply", hang)
+    running.kernel.send_event()
+
+    await running.condition("timed out")
 
 
 async def test_new_internal_network_is_closed(running):

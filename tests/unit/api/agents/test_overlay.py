@@ -20,6 +20,7 @@ from discovery.reserved_keys.overlay_blocks import KEY, OverlayHosts
 from discovery.security import tokens
 from discovery.system.state_file import StateFile
 from harness.api.server import serving
+from harness.waiting import until
 
 pytestmark = pytest.mark.usefixtures("agent_scope")
 
@@ -57,6 +58,10 @@ async def update(membership, clients):
     response = await clients["w1"].send("GET", "/api/v1/overlay")
     membership.offer(msgspec.convert(response.value, OverlayHosts))
     await membership.update()
+    saving = asyncio.create_task(membership.saved.run())
+    await until(lambda: StateFile(membership.saved._file.path, Membership()).value == membership.saved.value)
+    saving.cancel()
+    await asyncio.wait([saving])
 
 
 async def test_concurrent_claims_get_distinct_blocks_until_the_range_is_full(clients):
@@ -112,6 +117,19 @@ async def test_tracker_claims_its_saved_block_again_and_withdraws_if_it_is_taken
     await claim(clients, "w3", block="10.210.1.0/24")
     assert await run_tracker() == ["overlay_block"]
     assert StateFile(tmp_path / MEMBERSHIP, Membership()).value.is_refused
+
+
+async def test_failed_claim_of_a_saved_block_is_reported(clients, registry, tmp_path, monkeypatch):
+    monkeypatch.setattr(overlay_membership, "SPREAD_S", 0)
+    membership = overlay_membership.OverlayMembership(clients["w1"], tmp_path, "w1", RANGE, lambda: None)
+    await update(membership, clients)
+    await clients["operator"].send("DELETE", "/api/v1/agents/w1")
+    membership.offer(OverlayHosts(revision=registry.store.revision))
+
+    assert not await membership.update()
+
+    [condition] = membership.conditions()
+    assert "cannot claim its block" in condition.what
 
 
 async def report_bridges(clients, *bridges):
