@@ -100,6 +100,12 @@ class FakeKernel:
         self.has_tunnel = False
 
 
+async def wait_until_done(*tasks):
+    """Fail if a task does not end, and show where each one waits."""
+    _, pending = await asyncio.wait(tasks, timeout=30) if tasks else ((), ())
+    assert not pending, "\n".join(map(repr, asyncio.all_tasks()))
+
+
 class Host:
     """A host with a block and one container. Its clock moves only when a test changes ``now``."""
 
@@ -133,7 +139,8 @@ class Host:
     async def end(self):
         self.stop.set()
         if self.process is not None:
-            await self.process
+            await wait_until_done(self.process)
+            self.process.result()
 
     def set_hosts(self, *hosts):
         self.daemon.link.send(Peers.of(OverlayHosts(RANGE, hosts)))
@@ -191,7 +198,7 @@ async def host(tmp_path, monkeypatch):
         yield host
         await host.end()
         canceled = [task for task in asyncio.all_tasks() - other_tasks if task.cancelling()]
-        await asyncio.gather(*canceled, return_exceptions=True)
+        await wait_until_done(*canceled)
 
 
 @pytest.fixture
@@ -471,7 +478,8 @@ async def test_process_leaves_the_tunnel_when_it_stops_or_restarts(host, event):
         await until(lambda: host.report().block)
 
         triggers[event]()
-        await process
+        await wait_until_done(process)
+        process.result()
 
     assert host.kernel.has_tunnel
 
