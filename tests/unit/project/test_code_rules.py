@@ -23,6 +23,8 @@ from harness.dev.tree import (
     text_of,
 )
 
+pytestmark = pytest.mark.quick
+
 FUNCTION_LINES_MAX = 70
 
 # The pattern, where it is banned, and what to write instead.

@@ -88,6 +88,7 @@ def rise(counted, recorded):
     return f"imports {len(counted)} modules instead of {len(recorded)}; new are {', '.join(new)}"
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("name", PROCESSES)
 def test_process_imports_no_more_than_recorded(name):
     counted, loaded = imports_of(PROCESSES[name])

@@ -12,6 +12,8 @@ from harness.cluster.releases import RELEASES
 from harness.dev import interfaces
 from harness.dev.tree import ROOT, text_of
 
+pytestmark = pytest.mark.quick
+
 SOURCES = {
     ("route",): interfaces.routes,
     ("request", "response"): interfaces.bodies,

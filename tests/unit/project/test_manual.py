@@ -6,10 +6,14 @@ import ast
 import re
 from functools import cache
 
+import pytest
+
 from discovery import limits
 from discovery.api.routes import ROUTES
 from discovery.containers.tracker.telemetry import Telemetry
 from harness.dev.tree import ROOT, harness_files, pages, product_files, relative, suite_files, syntax_of, text_of
+
+pytestmark = pytest.mark.quick
 
 DOCS = ROOT / "docs"
 MAKE_COMMAND = r"(?:`|^(?=make \S+ +#))make ([a-z-]+)"  # inline code, or a commented line of a shell block
@@ -50,11 +54,23 @@ def test_every_limit_is_on_the_page_or_has_a_comment():
     assert {name for name in vars(limits) if name.isupper()} - {*commented, *dict(listed_limits())} == set()
 
 
-def product_nodes(pattern):
-    """Yield every syntax node, with its file, of the product's modules in which ``pattern`` occurs."""
-    for path in product_files():
-        if re.search(pattern, text_of(path)):
-            yield from ((path, node) for node in ast.walk(syntax_of(path)))
+def nodes_around(parent, lines):
+    """Yield the syntax nodes below ``parent``, without the statements that span none of the lines."""
+    for node in ast.iter_child_nodes(parent):
+        if isinstance(node, ast.stmt):
+            first = min(each.lineno for each in (node, *getattr(node, "decorator_list", ())))
+            if not any(first <= line <= node.end_lineno for line in lines):
+                continue
+        yield node
+        yield from nodes_around(node, lines)
+
+
+def product_nodes(pattern, folder=ROOT):
+    """Yield each syntax node, with its file, of the product's statements in which ``pattern`` occurs."""
+    for path in (path for path in product_files() if path.is_relative_to(folder)):
+        text = text_of(path)
+        if lines := [text.count("\n", 0, match.start()) + 1 for match in re.finditer(pattern, text)]:
+            yield from ((path, node) for node in nodes_around(syntax_of(path), lines))
 
 
 def metric_names():
@@ -112,8 +128,8 @@ def test_log_messages_page_lists_every_warning():
 def test_sidecar_prints_the_messages_on_the_page():
     printed = {
         "".join(string_value(part) or "…" for part in getattr(node.args[0], "values", node.args[:1]))
-        for path, node in product_nodes(r"\b_?log\(")
-        if path.parent.name == "mesh" and isinstance(node, ast.Call) and ast.unparse(node.func).endswith("log")
+        for _, node in product_nodes(r"log\(", ROOT / "discovery/mesh")
+        if isinstance(node, ast.Call) and ast.unparse(node.func).endswith("log")
     }
     assert set() < documented_messages()[1] <= printed
 
@@ -146,11 +162,14 @@ def test_make_targets_in_pages_exist():
     assert {"run", "test"} <= mentioned <= targets
 
 
-def exists(path, anchor):
-    if not path.exists() or not anchor:
-        return path.exists()
+@cache
+def anchors(path):
     headings = re.findall(r"^#+ (.+)$", text_of(path), re.M)
-    return anchor in {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
+    return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
+
+
+def exists(path, anchor):
+    return path.exists() and (not anchor or anchor in anchors(path))
 
 
 def links(page):
@@ -168,6 +187,7 @@ def test_pages_cited_by_code_and_alerts_exist():
     citations = [
         (relative(path), page, anchor)
         for path in files
+        if "docs/" in text_of(path)  # many times faster than the pattern
         for page, anchor in re.findall(r"\bdocs/([\w/-]+\.md)#?([\w-]*)", text_of(path))
     ]
     assert [(file, page, anchor) for file, page, anchor in citations if not exists(DOCS / page, anchor)] == []

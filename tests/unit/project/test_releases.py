@@ -9,6 +9,8 @@ import pytest
 from discovery import __version__, feature_levels
 from harness.dev.tree import ROOT, product_files, relative, text_of
 
+pytestmark = pytest.mark.quick
+
 RELEASES = {__version__, *re.findall(r"^\| (\d+\.\d+\.\d+) \|", text_of(ROOT / "CONTRIBUTING.md"), re.M)}
 MAY_NAME_RELEASES = (
     "discovery/__init__.py",

@@ -63,6 +63,7 @@ def violations(tree: ast.Module) -> Iterator[str]:
                 yield from private_names(ast.unparse(node)) & inherited
 
 
+@pytest.mark.quick
 def test_product_uses_no_private_name_of_aiohttp() -> None:
     """Checks all of ``api/``, where aiohttp's objects are passed around, and every other module that imports it."""
     paths = {relative(path): path for path in product_files()}

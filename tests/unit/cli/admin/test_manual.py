@@ -7,11 +7,14 @@ import subprocess
 from collections.abc import Callable
 from pathlib import Path
 
+import pytest
 from click.testing import CliRunner
 
 from discovery.cli.root import group
 from discovery.config import loader
 from discovery.config.schema import OPTIONS
+
+pytestmark = pytest.mark.quick
 
 DOCS = Path(__file__).parents[4] / "docs"
 MAN_PAGE = DOCS / "discovery.1"
