@@ -14,7 +14,7 @@ from harness.sim.faults import DEFAULT_WEIGHTS, FaultInjector
 from harness.sim.runner import Plan, Report, Simulation, main, simulate
 
 # The quick run with three nodes starts at seed 9, because `test_runs_exercise_every_checked_behavior` has the others.
-SEEDS = {1: range(1, scaled(5, 21)), 3: scaled(range(9, 11), range(1, 41)), 5: range(1, scaled(4, 21))}
+SEEDS = {1: range(1, scaled(3, 21)), 3: scaled(range(9, 11), range(1, 41)), 5: range(1, scaled(2, 21))}
 
 
 @pytest.mark.parametrize(("nodes", "seed"), [(nodes, seed) for nodes in SEEDS for seed in SEEDS[nodes]])

@@ -19,7 +19,7 @@ def play(seeds, tmp_path_factory):
             simulation.play(ROUNDS)
 
 
-@pytest.mark.parametrize("seed", range(scaled(8, 200)))
+@pytest.mark.parametrize("seed", range(scaled(4, 200)))
 def test_no_call_reaches_a_wrong_container_and_all_converges(seed, tmp_path_factory):
     play([seed], tmp_path_factory)
 

@@ -220,7 +220,7 @@ async def test_http_4xx_has_no_effect(client, seed):
             await client.send(*setup)
         for secret, _ in limited:
             await client.send(method, path, body, secret)
-        for _ in range(scaled(3, 8) if body is None else scaled(10, 40)):
+        for _ in range(scaled(2, 8) if body is None else scaled(5, 40)):
             secret = rng.choice(limited)[0] if rng.random() < 0.3 else None
             if body is None or rng.random() < 0.2:
                 await client.send(method, mutate_path(rng, path), body, secret)

@@ -409,7 +409,7 @@ QUESTIONS = [
 ]
 
 
-@settings(max_examples=scaled(30, 60), deadline=None)
+@settings(max_examples=scaled(15, 60), deadline=None)
 @given(st.lists(st.one_of(tagged, node_racks, st.integers(0, 12), st.sampled_from(QUESTIONS)), min_size=6, max_size=30))
 def test_cached_responses_follow_changes(steps: list[object]) -> None:
     """Interleave changes and queries, and compare each response with one from a new responder."""

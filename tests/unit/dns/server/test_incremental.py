@@ -108,7 +108,7 @@ def apply_random_change(rng: random.Random, registry: Registry, zone: Zone) -> N
 
 
 @pytest.mark.parametrize("networks", [{}, {"blue": ["127.0.0.0/8"], "red": ["10.0.0.0/8"]}], ids=["plain", "networks"])
-@pytest.mark.parametrize("seed", range(scaled(2, 20)))
+@pytest.mark.parametrize("seed", range(scaled(1, 20)))
 def test_updated_worker_answers_like_a_new_one(seed: int, networks: dict[str, list[str]]) -> None:
     rng, registry = random.Random(seed), Registry(consul_zone=True)
     settings = DnsSettings(consul_auto=True, networks=networks, udp_max=4096)
