@@ -74,7 +74,9 @@ class Server:
     def keep_address(self, namespace: str, service: str) -> None:
         """Give a service an address, which outlasts its instances."""
         record = msgspec.json.encode(service_addresses.AddressRecord("10.210.255.5"))
-        self.zone.put_instance(consul_keys.dns_instance(service_addresses.key(namespace, service), record))
+        carrier = consul_keys.dns_instance(service_addresses.key(namespace, service), record)
+        assert carrier is not None
+        self.zone.put_instance(carrier)
 
     def ask(self, name: str, client: str = CONTAINER, rtype: str = "A") -> str:
         """Return the data of the last record, or else the RCODE, or ``held`` if the query waits."""
