@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import re
 from collections.abc import Callable, Mapping
 from typing import Final
@@ -17,18 +16,19 @@ from discovery.api.http.problem import BadRequest
 from discovery.api.http.request_guard import RateLimiter, RequestGuard
 from discovery.api.http.server import client_of, connection_of
 from discovery.api.identity import routes as identity
-from discovery.api.request.backends import ServedRegistry
 from discovery.api.request.context import HISTORY, Call
 from discovery.api.request.facts import Fact
 from discovery.api.request.router import QUERY_BY_KIND, Endpoint, Route
 from discovery.api.schema.codec import parse_query
 from discovery.errors import Forbidden, NotApplied, Unavailable
+from discovery.registry.served import ServedRegistry
+from discovery.system.tasks import wait_for_event
 
 _ABSOLUTE: Final = re.compile(r"https?://([^/?#]*)(.*)", re.IGNORECASE)
 _VERSIONS: Final = (HttpVersion11, HttpVersion10)
 _ELECTION_MS: Final = 500
 _STATE_WAIT_S: Final = 1.0  # a new cluster gets its state just after the election
-_STATE_POLL_S: Final = 0.05
+_NO_STATE: Final = "the cluster has not formed yet, or this node has not received its state; retry, or see /readyz"
 FOREIGN_PATTERNS: Final = frozenset(route.pattern for route in integrations.ROUTES)
 """The routes of the APIs of other products."""
 
@@ -148,8 +148,6 @@ async def _require_state(registry: ServedRegistry, endpoint: Endpoint) -> None:
     """
     if endpoint.permission == "open" or Fact.NEEDS_NO_STATE in endpoint.facts:
         return
-    for _ in range(round(_STATE_WAIT_S / _STATE_POLL_S)):
-        await asyncio.sleep(_STATE_POLL_S)
-        if registry.store.history:
-            return
-    raise NotApplied("the cluster has not formed yet, or this node has not received its state; retry, or see /readyz")
+    await wait_for_event(registry.waiting.has_state, _STATE_WAIT_S)
+    if not registry.store.history:
+        raise NotApplied(_NO_STATE)

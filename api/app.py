@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from socket import socket
@@ -31,7 +31,7 @@ from discovery.api.join.authority import Authority
 from discovery.api.local_clients import with_record
 from discovery.api.login.exchange import Logins
 from discovery.api.request import blocking, member_news
-from discovery.api.request.backends import ReplacedStates, Resolver, ServedRegistry
+from discovery.api.request.backends import ReplacedStates, Resolver
 from discovery.api.request.candidate_cache import CandidateCache
 from discovery.api.request.coalescing import Coalescer
 from discovery.api.request.context import Call
@@ -49,6 +49,7 @@ from discovery.consul.index import CatalogIndex
 from discovery.model import Instance, Token
 from discovery.registry.agent_directory import AgentDirectory
 from discovery.registry.metrics import Exposition, ReadCounts, XdsStats
+from discovery.registry.served import ServedRegistry
 from discovery.registry.token_index import TokenIndex
 from discovery.reserved_keys import consul_names, core_keys
 from discovery.reserved_keys.agents import AgentInfo, Caller
@@ -107,45 +108,43 @@ class App:
     def __init__(
         self, registry: ServedRegistry, resolver: Resolver, settings: ApiSettings, now: Callable[[], float]
     ) -> None:
-        self.registry: Final = registry
-        self.resolver: Final = resolver
-        self.zone: Final = settings.zone
-        self.dns_addresses: Final = settings.dns_addresses
-        self.is_unit: Final = settings.is_unit
+        self.registry = registry
+        self.resolver = resolver
+        self.zone = settings.zone
+        self.dns_addresses = settings.dns_addresses
+        self.is_unit = settings.is_unit
         self.agent = settings.agent or AgentInfo(registry.node_id, "127.0.0.1")
-        self.agents: Final = AgentDirectory.of(registry)
+        self.agents = AgentDirectory.of(registry)
         self.link: Final = settings.link
-        self.reload: Final = settings.reload
-        self.definition_errors: Final = settings.definition_errors
+        self.reload = settings.reload
+        self.definition_errors = settings.definition_errors
         self.authority: Final = settings.authority
         self.signing: Final = identity.Signing(registry, settings.certificate_names)
         self.logins: Final = Logins(registry)
         self.anonymous: Final = settings.anonymous
-        self.allowed: Final = settings.allowed
+        self.allowed = settings.allowed
 
-        self.bodies: Final = Uploads()
+        self.bodies = Uploads()
         self.backups = 0  # downloads in progress
         self.restoring = False
-        self.replaced_states: Final = settings.replaced_states
+        self.replaced_states = settings.replaced_states
         self.long_polls: Final = blocking.LongPolls()
-        self.view: Final = HostView.of(registry)
+        self.view = HostView.of(registry)
         self.view.listeners.append(self.long_polls.follow_view)
-        self.quorum: Final = QuorumMonitor(registry)
-        self.member_news: Final = member_news.MemberNews(registry, now, settings.own)
+        self.quorum = QuorumMonitor(registry)
+        self.member_news = member_news.MemberNews(registry, now, settings.own)
 
         self.responses: Final = Responses(registry)
-        self.group_commit: Final = GroupCommit(registry)
-        self.list_cache: Final = ListCache(limits.LISTS_BYTES_MAX)
-        self.listing_cache: Final = ListingCache(limits.LISTINGS_BYTES_MAX, COPIES)
-        self.candidate_cache: Final = CandidateCache(limits.SELECTIONS_BYTES_MAX)
+        self.group_commit = GroupCommit(registry)
+        self.list_cache = ListCache(limits.LISTS_BYTES_MAX)
+        self.listing_cache = ListingCache(limits.LISTINGS_BYTES_MAX, COPIES)
+        self.candidate_cache = CandidateCache(limits.SELECTIONS_BYTES_MAX)
         CatalogIndex.attach(lambda: registry.store, registry.waiting)
-        self.coalescer: Final = Coalescer(
-            registry.waiting, lambda: registry.store.revision, now, self.responses.encoder
-        )
-        self.watches: Final = WatchManager(registry, settings.zone, now, self.consul_view)
+        self.coalescer = Coalescer(registry.waiting, lambda: registry.store.revision, now, self.responses.encoder)
+        self.watches = WatchManager(registry, settings.zone, now, self.consul_view)
         self._exposition: Exposition | None = None
 
-        self.tokens: Final = TokenIndex(lambda: registry.store.token_table, settings.own)
+        self.tokens = TokenIndex(lambda: registry.store.token_table, settings.own)
         self.authorizer: Final = make_authorizer(registry, settings.anonymous, settings.own, self.tokens)
         self._callers: Final = callers.Callers(now, settings.balancers)
         self.dispatcher: Final = self._make_dispatcher(settings, now)
@@ -223,30 +222,22 @@ class App:
 
     def attach(self, server: Server, streams: XdsStats | None) -> None:
         """Include the connections of ``server`` and the xDS streams, if any, in ``/metrics``."""
-        self._exposition = Exposition(self.registry, self.dispatcher.counters, server, self, streams)
+        self._exposition = Exposition(self.registry, self.dispatcher.counters, server, lambda: self.reads, streams)
         if self.link is None:  # an edge cannot tell an old secret from a token
             self._exposition.add(lambda: self.tokens.samples(time.time() * 1000))
             self._exposition.add(self.signing.audit.samples)
 
     @property
-    def waiting_count(self) -> int:
-        """The number of blocking queries and watches."""
-        return self.long_polls.count
-
-    @property
     def reads(self) -> ReadCounts:
-        """The numbers of queued, shared and rejected reads."""
-        return ReadCounts(self.coalescer.queued, self.coalescer.shared, self.dispatcher.reads_rejected)
-
-    @property
-    def watch_count(self) -> int:
-        """The number of open watches."""
-        return self.watches.count
-
-    @property
-    def watches_ended(self) -> Mapping[str, int]:
-        """The number of ended watches, by reason."""
-        return self.watches.ended
+        """The numbers of reads and watches."""
+        return ReadCounts(
+            waiting=self.long_polls.count,
+            queued=self.coalescer.queued,
+            shared=self.coalescer.shared,
+            rejected=self.dispatcher.reads_rejected,
+            watches=self.watches.count,
+            watches_ended=self.watches.ended,
+        )
 
 
 def _translated(route: Route, method: str, endpoint: Endpoint) -> Endpoint:
@@ -278,7 +269,7 @@ def make_app(
     ``Application``: see :mod:`discovery.api.http.server`.
     """
     app = App(registry, resolver, settings, now)
-    server = Server(app.dispatcher.handle, app)
+    server = Server(app.dispatcher.handle, app.responses.raw_problem, app)
     app.attach(server, streams)
     server.on_shutdown.append(app.signing.audit.close)
     server.on_shutdown.append(app.logins.key_urls.close)

@@ -27,7 +27,6 @@ from discovery.api.consul.protocol.request import ConsulRequest
 from discovery.api.http.log_limit import REASON_CHARS_MAX, LogLimit
 from discovery.api.http.problem import BadRequest
 from discovery.api.request import containers
-from discovery.api.request.backends import ServedRegistry
 from discovery.api.request.context import Call
 from discovery.api.request.facts import Fact
 from discovery.api.request.router import Endpoint, Route, Scope
@@ -37,6 +36,7 @@ from discovery.consul.fields import ConsulError
 from discovery.errors import HostRemoved, RegistryError, Unauthorized, Unavailable
 from discovery.model import Token
 from discovery.registry import host_removal
+from discovery.registry.served import ServedRegistry
 from discovery.registry.token_index import TokenIndex
 from discovery.reserved_keys import consul_names, edge_keys
 

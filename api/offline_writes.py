@@ -27,11 +27,11 @@ from discovery.agent.slow_requests import IfSlow
 from discovery.api.auth import CONSUL_PREFIX, request_token
 from discovery.api.http import problem
 from discovery.api.http.server import connection_of
-from discovery.api.request.backends import ServedRegistry
 from discovery.api.request.context import CLIENT, Call
 from discovery.api.request.token_access import access_of
 from discovery.command import Batch, Command, Deregister, Register, SetStatus
 from discovery.errors import NotApplied, Queued, RegistryError, ServerError
+from discovery.registry.served import ServedRegistry
 from discovery.reserved_keys import consul_names
 from discovery.store import Store
 

@@ -70,7 +70,7 @@ def _file_route(name: str, path: str, file: str) -> Route:
         return _file_response(call, file)
 
     media = MEDIA[Path(file).suffix]
-    return Route.of(name, path, GET=Endpoint(get, "plain", responses={200: bytes}, media=media, permission="open"))
+    return Route.of(name, path, GET=Endpoint(get, responses={200: bytes}, media=media, permission="open"))
 
 
 async def ui_file(call: Call) -> web.Response:
@@ -97,8 +97,8 @@ def with_pages(api_routes: Sequence[Route]) -> tuple[Route, ...]:
         """Get this API's description in OpenAPI 3.1."""
         return call.responses.build(200, document(), JSON, {hdrs.CACHE_CONTROL: _CACHE_5_MINUTES})
 
-    description = Endpoint(get_openapi, "plain", responses={200: dict[str, Any]}, permission="open")
-    asset = Endpoint(ui_file, "plain", responses={200: bytes}, media="text/javascript", permission="open")
+    description = Endpoint(get_openapi, responses={200: dict[str, Any]}, permission="open")
+    asset = Endpoint(ui_file, responses={200: bytes}, media="text/javascript", permission="open")
     routes = (
         *api_routes,
         Route.of("openapi", "/openapi.json", GET=description),
@@ -107,6 +107,6 @@ def with_pages(api_routes: Sequence[Route]) -> tuple[Route, ...]:
         _file_route("docs_js", "/docs/docs.js", "docs/docs.js"),
         _file_route("ui", "/ui", "ui/ui.html"),
         Route.of("ui_file", "/ui/{file}", GET=asset),
-        Route.of("front", "/", GET=Endpoint(redirect_to_ui, "plain", responses={302: None}, permission="open")),
+        Route.of("front", "/", GET=Endpoint(redirect_to_ui, responses={302: None}, permission="open")),
     )
     return routes

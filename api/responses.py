@@ -13,9 +13,9 @@ from discovery.api.http import problem
 from discovery.api.http.chunked import is_large
 from discovery.api.http.problem import TEXT
 from discovery.api.http.raw_response import RawEncoder, has_bytes_body, is_keep_alive
-from discovery.api.request.backends import ServedRegistry
 from discovery.api.request.context import HISTORY, JSON, REVISION
 from discovery.errors import RegistryError, Unauthorized
+from discovery.registry.served import ServedRegistry
 
 CSP: Final = "default-src 'none'; frame-ancestors 'none'"
 _NODE: Final = istr("X-Registry-Node")

@@ -39,7 +39,7 @@ from discovery.api.login import routes as login
 from discovery.api.request.context import BYTES, JSON
 from discovery.api.request.facts import Fact
 from discovery.api.request.pagination import PAGE_QUERY
-from discovery.api.request.router import Endpoint, Route
+from discovery.api.request.router import Endpoint, Route, for_operators
 from discovery.api.schema import requests, responses, views
 
 _LEASE_QUERY: Final = frozenset({"lease"})
@@ -53,7 +53,6 @@ _API_ROUTES: Final = (
         "/api/v1/namespaces",
         GET=Endpoint(
             services.list_namespaces,
-            "read",
             PAGE_QUERY,
             topic=topics.namespaces,
             etag=True,
@@ -68,7 +67,6 @@ _API_ROUTES: Final = (
         "/api/v1/namespaces/{namespace}/services",
         GET=Endpoint(
             services.list_services,
-            "read",
             PAGE_QUERY,
             topic=topics.services,
             etag=True,
@@ -83,7 +81,6 @@ _API_ROUTES: Final = (
         _SERVICE,
         GET=Endpoint(
             services.get,
-            "read",
             topic=topics.service_with_address,
             etag=True,
             responses={200: views.ServiceView},
@@ -92,7 +89,6 @@ _API_ROUTES: Final = (
         ),
         PUT=Endpoint(
             services.put,
-            "write",
             _IF_REVISION,
             body=requests.SERVICE,
             responses={200: views.ServiceView, 201: views.ServiceView},
@@ -101,7 +97,6 @@ _API_ROUTES: Final = (
         ),
         DELETE=Endpoint(
             services.delete,
-            "write",
             _IF_REVISION,
             responses={204: None},
             permission="operate",
@@ -111,19 +106,18 @@ _API_ROUTES: Final = (
     Route.of(
         "service_address",
         _SERVICE + "/address",
-        DELETE=Endpoint(services.release_address, "write", responses={204: None}, permission="operate"),
+        DELETE=Endpoint(services.release_address, responses={204: None}, permission="operate"),
     ),
     Route.of(
         "service_lost",
         _SERVICE + "/lost",
-        DELETE=Endpoint(outages.dismiss, "write", responses={204: None}, permission="operate"),
+        DELETE=Endpoint(outages.dismiss, responses={204: None}, permission="operate"),
     ),
     Route.of(
         "outages",
         "/api/v1/outages",
         GET=Endpoint(
             outages.list_all,
-            "plain",
             responses={200: outages.Outages},
             permission="read",
             scope="each",
@@ -135,7 +129,6 @@ _API_ROUTES: Final = (
         _SERVICE + "/instances",
         GET=Endpoint(
             instances.list_of_service,
-            "read",
             instances.PAGED_QUERY,
             topic=topics.instances,
             etag=True,
@@ -150,7 +143,6 @@ _API_ROUTES: Final = (
         _SERVICE + "/selection",
         GET=Endpoint(
             selection.get,
-            "read",
             selection.QUERY,
             topic=selection.topic,
             etag=True,
@@ -165,7 +157,6 @@ _API_ROUTES: Final = (
         _SERVICE + "/sites",
         GET=Endpoint(
             service_sites.get,
-            "read",
             topic=service_sites.topic,
             responses={200: service_sites.ServiceSites},
             permission="read",
@@ -177,7 +168,6 @@ _API_ROUTES: Final = (
         _SERVICE + "/checks",
         GET=Endpoint(
             instance_checks.list_results,
-            "read",
             instance_checks.QUERY,
             topic=instance_checks.topic,
             responses={200: instance_checks.CheckResults},
@@ -190,7 +180,6 @@ _API_ROUTES: Final = (
         _INSTANCE,
         GET=Endpoint(
             instances.get,
-            "read",
             topic=topics.instance,
             urgent=True,
             etag=True,
@@ -200,7 +189,6 @@ _API_ROUTES: Final = (
         ),
         PUT=Endpoint(
             instances.put,
-            "write",
             _LEASE_QUERY | _IF_REVISION,
             body=requests.INSTANCE,
             responses={200: views.InstanceView, 201: views.InstanceView},
@@ -210,7 +198,6 @@ _API_ROUTES: Final = (
         ),
         DELETE=Endpoint(
             instance_status.delete,
-            "write",
             instances.DELETE_QUERY,
             responses={204: None},
             permission="register",
@@ -223,7 +210,6 @@ _API_ROUTES: Final = (
         _INSTANCE + "/heartbeat",
         PUT=Endpoint(
             instances.heartbeat,
-            "write",
             _LEASE_QUERY,
             responses={200: responses.Heartbeat},
             permission="register",
@@ -236,7 +222,6 @@ _API_ROUTES: Final = (
         _INSTANCE + "/status",
         PUT=Endpoint(
             instance_status.put,
-            "write",
             _LEASE_QUERY | _IF_REVISION | {"keep_drain"},
             body=requests.SET_STATUS,
             responses={200: views.InstanceView},
@@ -250,7 +235,6 @@ _API_ROUTES: Final = (
         _INSTANCE + "/weight",
         PUT=Endpoint(
             instance_status.put_weight,
-            "write",
             _IF_REVISION,
             body=requests.SET_WEIGHT,
             responses={200: views.InstanceView},
@@ -262,7 +246,6 @@ _API_ROUTES: Final = (
         _INSTANCE + "/holds/{kind}",
         PUT=Endpoint(
             holds.put,
-            "write",
             _IF_REVISION,
             responses={200: views.InstanceView},
             permission="register",
@@ -270,7 +253,6 @@ _API_ROUTES: Final = (
         ),
         DELETE=Endpoint(
             holds.delete,
-            "write",
             _IF_REVISION | {"status"},
             responses={200: views.InstanceView, 204: None},
             permission="register",
@@ -282,7 +264,6 @@ _API_ROUTES: Final = (
         "/api/v1/registrations",
         POST=Endpoint(
             registrations.register,
-            "write",
             body_max=limits.HTTP_BATCH_BYTES_MAX,
             body=registrations.BODY,
             responses={200: responses.Registrations},
@@ -296,7 +277,6 @@ _API_ROUTES: Final = (
         "/api/v1/heartbeats",
         POST=Endpoint(
             instances.heartbeats,
-            "write",
             body_max=limits.HTTP_BATCH_BYTES_MAX,
             body=instances.BATCH,
             responses={200: responses.Heartbeats},
@@ -310,7 +290,6 @@ _API_ROUTES: Final = (
         "/api/v1/instances",
         GET=Endpoint(
             overview.list_all,
-            "read",
             instances.ALL_QUERY | overview.QUERY,
             topic=overview.topic,
             etag=True,
@@ -325,7 +304,6 @@ _API_ROUTES: Final = (
         "/api/v1/namespaces/{namespace}/leases",
         GET=Endpoint(
             leases.list_remaining,
-            "read",
             leases.REMAINING_QUERY,
             topic=topics.anything,
             responses={200: responses.Remaining},
@@ -338,7 +316,6 @@ _API_ROUTES: Final = (
         "/api/v1/leases",
         POST=Endpoint(
             leases.grant,
-            "write",
             body=leases.GRANT,
             responses={201: responses.Granted},
             permission="register",
@@ -351,7 +328,6 @@ _API_ROUTES: Final = (
         "/api/v1/leases/{lease}",
         GET=Endpoint(
             leases.get,
-            "read",
             topic=topics.lease,
             responses={200: responses.LeaseState},
             permission="read",
@@ -360,7 +336,6 @@ _API_ROUTES: Final = (
         ),
         PUT=Endpoint(
             leases.renew,
-            "write",
             responses={200: views.LeaseView},
             permission="register",
             scope="each",
@@ -368,7 +343,6 @@ _API_ROUTES: Final = (
         ),
         DELETE=Endpoint(
             leases.revoke,
-            "write",
             responses={204: None},
             permission="register",
             scope="each",
@@ -380,7 +354,6 @@ _API_ROUTES: Final = (
         "/api/v1/kv/{key*}",
         GET=Endpoint(
             kv.get,
-            "read",
             kv.GET_QUERY,
             topic=topics.key,
             etag=True,
@@ -390,7 +363,6 @@ _API_ROUTES: Final = (
         ),
         PUT=Endpoint(
             kv.put,
-            "write",
             kv.PUT_QUERY,
             kv.BODY_BYTES_MAX,
             responses={200: responses.Revision},
@@ -399,7 +371,6 @@ _API_ROUTES: Final = (
         ),
         DELETE=Endpoint(
             kv.delete,
-            "write",
             kv.DELETE_QUERY,
             responses={200: responses.Deleted},
             permission="register",
@@ -411,7 +382,6 @@ _API_ROUTES: Final = (
         "/api/v1/txn",
         POST=Endpoint(
             kv.transact,
-            "write",
             body_max=limits.HTTP_BATCH_BYTES_MAX,
             body=kv.TXN,
             responses={200: responses.Transacted},
@@ -425,8 +395,8 @@ _API_ROUTES: Final = (
         "/api/v1/watch",
         GET=Endpoint(
             watch.get,
-            "stream",
             watch.QUERY,
+            kind="stream",
             responses={200: {watch.LINES: bytes, watch.EVENTS: bytes}},
             permission="read",
             scope="query",
@@ -438,7 +408,6 @@ _API_ROUTES: Final = (
         "/api/v1/events",
         GET=Endpoint(
             operator.events,
-            "read",
             operator.EVENTS_QUERY,
             topic=topics.events,
             responses={200: responses.Events},
@@ -451,7 +420,6 @@ _API_ROUTES: Final = (
         "/api/v1/cluster",
         GET=Endpoint(
             operator.cluster,
-            "read",
             topic=topics.anything,
             urgent=True,
             responses={200: responses.Cluster},
@@ -465,7 +433,6 @@ _API_ROUTES: Final = (
         "/api/v1/quotas",
         GET=Endpoint(
             operator.quotas,
-            "plain",
             responses={200: responses.Quotas},
             permission="read",
             scope="each",
@@ -475,71 +442,53 @@ _API_ROUTES: Final = (
     Route.of(
         "members",
         "/api/v1/cluster/members",
-        POST=Endpoint(
+        POST=for_operators(
             members.add,
-            "write",
             body=members.ADD,
             responses={200: responses.Cluster},
-            permission="operate",
-            scope="all",
             facts=[Fact.NEEDS_NO_STATE],
         ),
     ),
     Route.of(
         "member",
         "/api/v1/cluster/members/{id}",
-        PUT=Endpoint(
+        PUT=for_operators(
             members.update,
-            "write",
             body=members.UPDATE,
             responses={200: responses.Cluster},
-            permission="operate",
-            scope="all",
             facts=[Fact.NEEDS_NO_STATE],
         ),
-        DELETE=Endpoint(
+        DELETE=for_operators(
             members.remove,
-            "write",
             responses={204: None},
-            permission="operate",
-            scope="all",
             facts=[Fact.NEEDS_NO_STATE],
         ),
     ),
     Route.of(
         "leader",
         "/api/v1/cluster/leader",
-        POST=Endpoint(
+        POST=for_operators(
             members.transfer_leadership,
-            "write",
             body=members.TRANSFER,
             responses={200: responses.Cluster},
-            permission="operate",
-            scope="all",
             facts=[Fact.NEEDS_NO_STATE],
         ),
     ),
     Route.of(
         "snapshot",
         "/api/v1/snapshot",
-        GET=Endpoint(
+        GET=for_operators(
             snapshot.get,
-            "read",
             topic=topics.anything,
             responses={200: bytes},
             media=BYTES,
-            permission="operate",
-            scope="all",
             facts=[Fact.TRANSFERS_BACKUP],
         ),
-        PUT=Endpoint(
+        PUT=for_operators(
             snapshot.put,
-            "write",
             frozenset({"force", "from_cluster", "undo"}),
             streams_body=True,
             responses={200: responses.Restored},
-            permission="operate",
-            scope="all",
             facts=[Fact.TRANSFERS_BACKUP],
         ),
     ),
@@ -548,7 +497,6 @@ _API_ROUTES: Final = (
         "/api/v1/resolve",
         GET=Endpoint(
             operator.resolve,
-            "read",
             operator.RESOLVE_QUERY,
             topic=topics.catalog,
             per_client=True,
@@ -563,7 +511,6 @@ _API_ROUTES: Final = (
         "/api/v1/sd/prometheus",
         GET=Endpoint(
             prometheus_targets.targets,
-            "read",
             prometheus_targets.QUERY,
             topic=prometheus_targets.topic,
             per_agent=True,
@@ -578,7 +525,6 @@ _API_ROUTES: Final = (
         "/v3/discovery:endpoints",
         POST=Endpoint(
             envoy.endpoints,
-            "write",
             body=envoy.REQUEST,
             responses={200: responses.Endpoints, 304: None},
             permission="read",

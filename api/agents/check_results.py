@@ -8,7 +8,6 @@ import msgspec
 from aiohttp import web
 
 from discovery.api.agents.admission import admitted
-from discovery.api.request.backends import ServedRegistry
 from discovery.api.request.context import ALREADY_VISIBLE, Call
 from discovery.api.request.token_access import require_agent
 from discovery.api.schema import codec, requests
@@ -19,6 +18,7 @@ from discovery.command import ReportChecks
 from discovery.consul import active_checks
 from discovery.errors import NotFound
 from discovery.model import Checks, Verdict
+from discovery.registry.served import ServedRegistry
 from discovery.reserved_keys.consul_records import check_at
 from discovery.store import Store
 

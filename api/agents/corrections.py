@@ -27,9 +27,10 @@ from discovery.consul.check_definition import require_own_targets, targets_are_l
 from discovery.consul.fields import ConsulError
 from discovery.consul.parsing import ServiceRegistration
 from discovery.consul.planner import CatalogPlan
-from discovery.consul.writer import CatalogBackend, CatalogWriter
+from discovery.consul.writer import CatalogWriter
 from discovery.errors import Conflict, Forbidden, Overloaded, PreconditionFailed
 from discovery.model import Instance, InstanceRecord
+from discovery.registry.served import ServedRegistry
 from discovery.reserved_keys import consul_names, consul_records
 from discovery.reserved_keys.agents import Caller
 from discovery.reserved_keys.consul_records import MAINTENANCE, CheckRecord, ServiceRecord
@@ -75,7 +76,7 @@ async def post(call: Call) -> web.StreamResponse:
 
 
 async def apply(
-    registry: CatalogBackend, correction: Correction, agent: Caller, access: acl.Access, actor: str
+    registry: ServedRegistry, correction: Correction, agent: Caller, access: acl.Access, actor: str
 ) -> Outcome:
     """Apply a correction, unless the entry has changed. It may be repeated.
 
@@ -111,7 +112,7 @@ async def apply(
         return "full"
 
 
-async def keep_hold(registry: CatalogBackend, correction: Correction, agent: str, actor: str) -> None:
+async def keep_hold(registry: ServedRegistry, correction: Correction, agent: str, actor: str) -> None:
     """Put back a drain or maintenance that a recent restore has undone. It adds nothing to DNS, so needs no token."""
     stored = entries.read(registry.store, agent, correction.name)
     record = correction.entry.instance
@@ -197,7 +198,7 @@ def _is_own(correction: Correction, agent: str) -> bool:
 
 
 async def _correct_instance(
-    registry: CatalogBackend, correction: Correction, caller: Caller, access: acl.Access, actor: str
+    registry: ServedRegistry, correction: Correction, caller: Caller, access: acl.Access, actor: str
 ) -> Outcome:
     store, agent = registry.store, caller.agent
     stored = entries.read(store, agent, correction.name)
@@ -273,7 +274,7 @@ def _authorize(spec: Instance, access: acl.Access) -> None:
 
 
 def _own_hold(
-    registry: CatalogBackend, correction: Correction, old: InstanceRecord | None, departure: Hold | None
+    registry: ServedRegistry, correction: Correction, old: InstanceRecord | None, departure: Hold | None
 ) -> Hold | None:
     """Return the own status with which an instance returns, if that keeps it out of service."""
     record = cast(InstanceRecord, correction.entry.instance)
@@ -309,7 +310,7 @@ def _registration(record: InstanceRecord, ttl_ms: int, hold: Hold | None, old: I
 # Consul services and checks
 
 
-async def _hold_service(registry: CatalogBackend, correction: Correction, agent: Caller, access: acl.Access) -> Outcome:
+async def _hold_service(registry: ServedRegistry, correction: Correction, agent: Caller, access: acl.Access) -> Outcome:
     """Put back the holds of a Consul service without registering it."""
     store, record = registry.store, correction.entry.instance
     if record is None or correction.entry.service is None:
@@ -323,7 +324,7 @@ async def _hold_service(registry: CatalogBackend, correction: Correction, agent:
 
 
 def _service_holds(
-    registry: CatalogBackend, correction: Correction, agent: Caller, access: acl.Access
+    registry: ServedRegistry, correction: Correction, agent: Caller, access: acl.Access
 ) -> list[SetHold | SetHostMaintenance]:
     """Return the commands that give a Consul service its lost holds, under the ID that its instance has or gets.
 
@@ -345,7 +346,7 @@ def _service_holds(
 
 
 async def _take_back_loss(
-    registry: CatalogBackend, history: str, removal: Deregister, access: acl.Access, actor: str
+    registry: ServedRegistry, history: str, removal: Deregister, access: acl.Access, actor: str
 ) -> Outcome:
     """Record that the client of a reaped service had deregistered it. This never removes an instance."""
     if history != registry.store.history:

@@ -17,8 +17,8 @@ from discovery.agent.entries import Correction
 from discovery.api.agents import same_process
 from discovery.command import Command, SetHold, SetHostMaintenance
 from discovery.consul import agent_membership
-from discovery.consul.writer import CatalogBackend
 from discovery.model import HoldKind, Instance
+from discovery.registry.served import ServedRegistry
 from discovery.store import Store
 from discovery.traffic import holds
 
@@ -66,7 +66,7 @@ def since_restore(store: Store) -> SinceRestore:
 
 
 def commands(
-    registry: CatalogBackend, correction: Correction, agent: str, access: acl.Access
+    registry: ServedRegistry, correction: Correction, agent: str, access: acl.Access
 ) -> list[SetHold | SetHostMaintenance]:
     """Return the commands that give an instance its lost holds. If it is to be restored, they must precede that."""
     store, record = registry.store, correction.entry.instance
@@ -97,7 +97,7 @@ def commands(
     return found
 
 
-async def write(registry: CatalogBackend, found: Iterable[Command], agent: str) -> None:
+async def write(registry: ServedRegistry, found: Iterable[Command], agent: str) -> None:
     """Write commands in the agent's name. The client whose token a correction carries has not started any hold."""
     for command in found:
         await registry.write(command, actor=agent)

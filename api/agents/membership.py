@@ -219,8 +219,7 @@ async def heartbeat(call: Call) -> web.StreamResponse:
     if not await contacts.renew(agent_membership.lease_of(call.store, name, fields["registration"])):
         raise NotFound(f"the lease of agent {name} has expired: register it again")
     if "revision" in fields:
-        conditions = tuple(Condition(**condition) for condition in fields.get("conditions", ()))
-        contacts.report(name, fields["revision"], conditions)
+        contacts.report(name, fields["revision"], fields.get("conditions", ()))
     headers = ALREADY_VISIBLE | contacts.wall_clock.exchange(name, call.request.headers)
     if digest := call.app.ca_digest():
         headers[trust.HEADER] = digest
@@ -282,11 +281,6 @@ def _environment(field: str, value: object) -> str:
     return name
 
 
-def _struct(kind: type[msgspec.Struct], body: Body) -> Kind:
-    """Return the type of an object with the fields of a struct."""
-    return Kind(lambda field, value: kind(**body.read_value(field, value)), body.schema)
-
-
 _LINE: Final = Kind(_line, {"type": "string", "maxLength": TEXT_CHARS_MAX})
 _ROUTE: Final = Body(
     {
@@ -314,14 +308,14 @@ _GROUP: Final = Body(
 _GROUP_ADDRESS: Final = Body(
     {
         "address": Field(Kind(_ip, TEXT.schema), "The source of the calls", required=True),
-        "group": Field(_struct(CallerGroup, _GROUP), "The callers", required=True),
+        "group": Field(_GROUP.kind_of(CallerGroup), "The callers", required=True),
     }
 )
 _NETWORK: Final = Body(
     {
         "addresses": Field(list_of(Kind(_ip, TEXT.schema), limits.HOST_ADDRESSES_MAX), "Except on container bridges"),
         "bridges": Field(list_of(Kind(_subnet, TEXT.schema), limits.HOST_BRIDGES_MAX), "Its container subnets"),
-        "routes": Field(list_of(_struct(SubnetRoute, _ROUTE), limits.HOST_ROUTES_MAX), "Its routes to other subnets"),
+        "routes": Field(list_of(_ROUTE.kind_of(SubnetRoute), limits.HOST_ROUTES_MAX), "Its routes to other subnets"),
         "project_names": Field(list_of(_LINE, limits.HOST_PROJECT_NAMES_MAX), "Services that its projects hide"),
         "name_servers": Field(list_of(_LINE, limits.HOST_ADDRESSES_MAX), "Where it serves DNS, as IP:PORT"),
         "has_overlay": Field(FLAG, "Whether its callers reach cluster addresses"),
@@ -332,11 +326,11 @@ _NETWORK: Final = Body(
         "has_private_projects": Field(FLAG, "Whether it keeps Compose projects private"),
         "environment": Field(Kind(_environment, TEXT.schema), "Its environment"),
         "container_services": Field(
-            list_of(_struct(ContainerService, _CONTAINER_SERVICE), limits.HOST_CONTAINER_SERVICES_MAX),
+            list_of(_CONTAINER_SERVICE.kind_of(ContainerService), limits.HOST_CONTAINER_SERVICES_MAX),
             "The services of its containers, running or stopped",
         ),
         "group_addresses": Field(
-            list_of(_struct(GroupAddress, _GROUP_ADDRESS), limits.OVERLAY_CONTAINERS_MAX),
+            list_of(_GROUP_ADDRESS.kind_of(GroupAddress), limits.OVERLAY_CONTAINERS_MAX),
             "The source addresses of its projects' calls",
         ),
     }
@@ -355,7 +349,7 @@ AGENT: Final = Body(
         "boot": Field(_LINE, "The ID of its host's current boot"),
         "ca": Field(_LINE, "The digest of the CAs in its host's CA file, or unwritable"),
         "datacenter": Field(_LINE, "Must be the cluster's datacenter"),
-        "network": Field(_struct(HostNetwork, _NETWORK), "The network of its host"),
+        "network": Field(_NETWORK.kind_of(HostNetwork), "The network of its host"),
     }
 )
 _CONDITION: Final = Body(
@@ -370,6 +364,8 @@ HEARTBEAT: Final = Body(
     {
         "registration": Field(TEXT, "From the response to the registration", required=True),
         "revision": Field(integer_range(0, codec.INTEGER_MAX), "The revision that the edge has reached"),
-        "conditions": Field(list_of(_CONDITION.kind, limits.CONDITIONS_MAX), "What does not work on its host"),
+        "conditions": Field(
+            list_of(_CONDITION.kind_of(Condition), limits.CONDITIONS_MAX), "What does not work on its host"
+        ),
     }
 )

@@ -11,7 +11,7 @@ from discovery.api.agents.admission import admitted
 from discovery.api.request.context import ALREADY_VISIBLE, JSON, Call
 from discovery.api.request.token_access import require_agent
 from discovery.api.schema import codec, requests
-from discovery.api.schema.types import FLAG, TEXT, Body, Field, Kind, choice, integer_range, list_of
+from discovery.api.schema.types import FLAG, TEXT, Body, Field, choice, integer_range, list_of
 from discovery.checks import live_nodes
 from discovery.command import MarkPorts, PortState
 from discovery.errors import NotFound
@@ -31,10 +31,6 @@ async def post(call: Call) -> web.StreamResponse:
     return call.responses.build(204, None, JSON, ALREADY_VISIBLE)
 
 
-def _port(field: str, value: object) -> PortState:
-    return PortState(**_PORT.read_value(field, value))
-
-
 _PORT: Final = Body(
     {
         "namespace": Field(TEXT, required=True),
@@ -46,5 +42,5 @@ _PORT: Final = Body(
     }
 )
 BODY: Final = Body(
-    {"ports": Field(list_of(Kind(_port, _PORT.kind.schema), limits.PORT_REPORTS_MAX), "By instance", required=True)}
+    {"ports": Field(list_of(_PORT.kind_of(PortState), limits.PORT_REPORTS_MAX), "By instance", required=True)}
 )

@@ -17,7 +17,7 @@ from discovery.api.agents import (
     vouchers,
 )
 from discovery.api.request.facts import Fact
-from discovery.api.request.router import Endpoint, Route
+from discovery.api.request.router import Endpoint, Route, for_operators
 from discovery.registry import topics
 from discovery.reserved_keys.agents import ClusterSettings, Registration
 from discovery.reserved_keys.overlay_blocks import OverlayHosts
@@ -28,7 +28,6 @@ ROUTES: Final = (
         "/api/v1/agents",
         GET=Endpoint(
             membership.list_all,
-            "read",
             topic=lambda call: topics.ANYTHING,
             responses={200: membership.Agents},
             permission="read",
@@ -41,20 +40,18 @@ ROUTES: Final = (
         "/api/v1/agents/{name}",
         PUT=Endpoint(
             membership.register,
-            "write",
             body=membership.AGENT,
             responses={200: Registration},
             permission="register",
             scope="each",
         ),
-        DELETE=Endpoint(membership.remove, "write", responses={204: None}, permission="operate", scope="all"),
+        DELETE=for_operators(membership.remove, responses={204: None}),
     ),
     Route.of(
         "agent_heartbeat",
         "/api/v1/agents/{name}/heartbeat",
         PUT=Endpoint(
             membership.heartbeat,
-            "write",
             body=membership.HEARTBEAT,
             responses={204: None},
             permission="register",
@@ -67,7 +64,6 @@ ROUTES: Final = (
         "/api/v1/agents/{name}/checks",
         POST=Endpoint(
             check_results.post,
-            "write",
             body=check_results.BODY,
             responses={200: check_results.Receipt},
             permission="register",
@@ -77,14 +73,13 @@ ROUTES: Final = (
     Route.of(
         "agent_ports",
         "/api/v1/agents/{name}/ports",
-        POST=Endpoint(ports.post, "write", body=ports.BODY, responses={204: None}, permission="register", scope="each"),
+        POST=Endpoint(ports.post, body=ports.BODY, responses={204: None}, permission="register", scope="each"),
     ),
     Route.of(
         "agent_corrections",
         "/api/v1/agents/{name}/corrections",
         POST=Endpoint(
             corrections.post,
-            "write",
             body_max=limits.HTTP_BATCH_BYTES_MAX,
             body=corrections.BODY,
             responses={200: corrections.Receipt},
@@ -95,27 +90,25 @@ ROUTES: Final = (
     Route.of(
         "agent_vouchers",
         "/api/v1/agents/{name}/vouchers",
-        POST=Endpoint(vouchers.issue, "write", responses={200: vouchers.Issued}, permission="register", scope="each"),
+        POST=Endpoint(vouchers.issue, responses={200: vouchers.Issued}, permission="register", scope="each"),
     ),
     Route.of(
         "agent_overlay",
         "/api/v1/agents/{name}/overlay",
         PUT=Endpoint(
             overlay.claim,
-            "write",
             body=overlay.BODY,
             responses={200: OverlayHosts},
             permission="register",
             scope="each",
         ),
-        DELETE=Endpoint(overlay.release, "write", responses={204: None}, permission="register", scope="each"),
+        DELETE=Endpoint(overlay.release, responses={204: None}, permission="register", scope="each"),
     ),
     Route.of(
         "holds",
         "/api/v1/holds",
         GET=Endpoint(
             holds.list_all,
-            "read",
             topic=lambda call: topics.ANYTHING,
             responses={200: holds.Holds},
             permission="read",
@@ -127,7 +120,6 @@ ROUTES: Final = (
         "/api/v1/holds/effect",
         GET=Endpoint(
             hold_effect.preview,
-            "read",
             query=hold_effect.QUERY,
             topic=lambda call: topics.ANYTHING,
             responses={200: hold_effect.HoldEffect},
@@ -138,21 +130,15 @@ ROUTES: Final = (
     Route.of(
         "host_maintenance",
         "/api/v1/hosts/{name}/maintenance",
-        PUT=Endpoint(
+        PUT=for_operators(
             holds.start_host_maintenance,
-            "write",
             responses={204: None},
-            permission="operate",
-            scope="all",
             facts=[Fact.HONORS_IDEMPOTENCY_KEY],
         ),
-        DELETE=Endpoint(
+        DELETE=for_operators(
             holds.end_host_maintenance,
-            "write",
             frozenset({"status"}),
             responses={204: None},
-            permission="operate",
-            scope="all",
             facts=[Fact.HONORS_IDEMPOTENCY_KEY],
         ),
     ),
@@ -161,7 +147,6 @@ ROUTES: Final = (
         "/api/v1/overlay",
         GET=Endpoint(
             overlay.list_hosts,
-            "read",
             query=overlay.QUERY,
             topic=lambda call: topics.ANYTHING,
             responses={200: OverlayHosts},
@@ -172,27 +157,23 @@ ROUTES: Final = (
     Route.of(
         "overlay_opening",
         "/api/v1/overlay/openings/{target}/{caller}",
-        PUT=Endpoint(overlay.open_target, "write", responses={204: None}, permission="operate", scope="all"),
-        DELETE=Endpoint(overlay.close_target, "write", responses={204: None}, permission="operate", scope="all"),
+        PUT=for_operators(overlay.open_target, responses={204: None}),
+        DELETE=for_operators(overlay.close_target, responses={204: None}),
     ),
     Route.of(
         "settings",
         "/api/v1/settings",
         GET=Endpoint(
             settings.get,
-            "read",
             topic=settings.topic,
             responses={200: ClusterSettings},
             permission="read",
             scope="each",
         ),
-        PUT=Endpoint(
+        PUT=for_operators(
             settings.put,
-            "write",
             body=settings.BODY,
             responses={200: ClusterSettings},
-            permission="operate",
-            scope="all",
         ),
     ),
 )

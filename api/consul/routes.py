@@ -60,7 +60,6 @@ def _route(
         {
             method: Endpoint(
                 with_plain_errors(handler),
-                "plain",
                 permission=read if method == "GET" else write,
                 scope=scope,
                 facts=facts,

@@ -34,7 +34,6 @@ from discovery.api.http import problem
 from discovery.api.http.body import read_body, stream_body
 from discovery.api.http.problem import TEXT
 from discovery.api.http.server import connection_of
-from discovery.api.request.backends import ServedRegistry
 from discovery.api.request.blocking import check_open
 from discovery.api.request.context import REVISION, VISIBLE, Call
 from discovery.api.request.facts import Fact
@@ -43,6 +42,7 @@ from discovery.api.request.router import Endpoint
 from discovery.api.schema import codec
 from discovery.errors import Conflict, Forbidden, NotApplied, Overloaded, ServerError, Unavailable
 from discovery.model import Token, lease_text
+from discovery.registry.served import ServedRegistry
 from discovery.registry.topics import ANYTHING
 from discovery.reserved_keys.agents import TTL_MS
 from discovery.system import resources

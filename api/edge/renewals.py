@@ -62,7 +62,6 @@ ROUTES: Final = (
         PATH,
         POST=Endpoint(
             renew,
-            "write",
             body=BODY,
             responses={200: Renewals},
             permission="register",

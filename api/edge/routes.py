@@ -10,11 +10,10 @@ from msgspec import structs
 
 from discovery.api.auth import concerns_keys_of_users
 from discovery.api.edge.forwarder import Forwarder, require_copy
-from discovery.api.request.backends import ServedRegistry
 from discovery.api.request.context import Call
 from discovery.api.request.facts import Fact
 from discovery.api.request.router import Endpoint, Route
-from discovery.model import ChangeSet
+from discovery.registry.served import ServedRegistry
 from discovery.reserved_keys import edge_keys
 
 
@@ -70,7 +69,7 @@ class KeyReads:
         self._registry: Final = registry
         self._forwarder: Final = forwarder
         self._local: Final[dict[Call, web.BaseRequest]] = {}
-        registry.waiting.listeners.append(self)
+        registry.waiting.on_replaced.append(self.replaced)
 
     def start(self, endpoint: Endpoint, call: Call) -> Endpoint:
         """Return the endpoint that serves a read. Call :meth:`finish` afterwards."""
@@ -91,6 +90,3 @@ class KeyReads:
             for request in list(self._local.values()):
                 if request.transport is not None:
                     request.transport.abort()
-
-    def applied(self, change_set: ChangeSet) -> None:
-        """Do nothing: only a new state loses the keys."""

@@ -233,11 +233,11 @@ async def _translate(handler: Handler, call: Call) -> web.StreamResponse:
 
 def _read(build: fetches.Build) -> Endpoint:
     facts = [Fact.SHOWS_INSTANCES, Fact.SERVES_PROXIES, Fact.TAKES_TOKEN_AS_PASSWORD]
-    return Endpoint(partial(fetches.respond, build), "plain", permission="read", scope="each", facts=facts)
+    return Endpoint(partial(fetches.respond, build), permission="read", scope="each", facts=facts)
 
 
 def _write(handler: Handler, *facts: Fact) -> Endpoint:
-    return Endpoint(handler, "plain", permission="register", scope="each", facts=(*facts, Fact.TAKES_TOKEN_AS_PASSWORD))
+    return Endpoint(handler, permission="register", scope="each", facts=(*facts, Fact.TAKES_TOKEN_AS_PASSWORD))
 
 
 _PATHS: Final = (

@@ -14,7 +14,7 @@ from discovery.access import actors
 from discovery.api.handlers import topics
 from discovery.api.request.context import Call
 from discovery.api.request.pagination import PAGE_QUERY, SCAN_STEP, in_slices, page_of, take_page
-from discovery.api.request.router import Endpoint, Route
+from discovery.api.request.router import Route, for_operators
 from discovery.api.schema import codec, views
 from discovery.command import AuditKind
 from discovery.reserved_keys import consul_names
@@ -151,7 +151,5 @@ def _retention(trail: AuditTrail) -> list[AuditRetention]:
     ]
 
 
-_LIST: Final = Endpoint(
-    list_records, "read", QUERY, topic=topics.anything, responses={200: AuditRecords}, permission="operate", scope="all"
-)
+_LIST: Final = for_operators(list_records, QUERY, topic=topics.anything, responses={200: AuditRecords})
 ROUTES: Final = (Route.of("audit", "/api/v1/audit", GET=_LIST),)

@@ -73,8 +73,8 @@ ROUTES: Final = (
         "/api/v1/feed",
         GET=Endpoint(
             get,
-            "stream",
             QUERY,
+            kind="stream",
             responses={200: {edge_frames.STATE_TYPE: bytes, edge_frames.CONTENT_TYPE: bytes}},
             permission="read",
             scope="all",

@@ -247,18 +247,17 @@ async def resolve(call: Call) -> web.StreamResponse:
 
 
 HEALTH: Final = (
-    Route.of("healthz", "/healthz", GET=Endpoint(healthz, "plain", responses={200: Health}, permission="open")),
+    Route.of("healthz", "/healthz", GET=Endpoint(healthz, responses={200: Health}, permission="open")),
     Route.of(
         "readyz",
         "/readyz",
-        GET=Endpoint(readyz, "plain", frozenset({"for"}), responses={200: Health}, permission="open"),
+        GET=Endpoint(readyz, frozenset({"for"}), responses={200: Health}, permission="open"),
     ),
     Route.of(
         "metrics",
         "/metrics",
         GET=Endpoint(
             metrics,
-            "plain",
             responses={200: bytes},
             media="text/plain",
             permission="read",

@@ -9,7 +9,7 @@ import msgspec
 from aiohttp import web
 
 from discovery.api.request.context import ALREADY_VISIBLE, Call
-from discovery.api.request.router import Endpoint, Route
+from discovery.api.request.router import Route, for_operators
 from discovery.api.schema import codec
 from discovery.api.schema.types import FLAG, TEXT, Body, Field, choice
 from discovery.errors import Unavailable
@@ -45,12 +45,9 @@ async def step(call: Call) -> web.StreamResponse:
     return call.json_response(progress, ALREADY_VISIBLE)
 
 
-_ENDPOINT: Final = Endpoint(
+_ENDPOINT: Final = for_operators(
     step,
-    "write",
     body=STEP,
     responses={200: Progress},
-    permission="operate",
-    scope="all",
 )
 ROUTES: Final = (Route.of("rotation", "/api/v1/cluster/rotation", POST=_ENDPOINT),)

@@ -109,6 +109,6 @@ ROUTES: Final = (
     Route.of(
         "syncs",
         "/api/v1/syncs",
-        GET=Endpoint(list_syncs, "plain", responses={200: Syncs}, permission="read", scope="each"),
+        GET=Endpoint(list_syncs, responses={200: Syncs}, permission="read", scope="each"),
     ),
 )

@@ -15,7 +15,7 @@ from discovery.api.handlers import topics
 from discovery.api.request.context import IDEMPOTENCY_KEY, Call
 from discovery.api.request.facts import Fact
 from discovery.api.request.pagination import PAGE_QUERY, names_after, page_of, take_page
-from discovery.api.request.router import Endpoint, Route
+from discovery.api.request.router import Endpoint, Route, for_operators
 from discovery.api.schema import codec, views
 from discovery.api.schema.requests import LABEL
 from discovery.api.schema.responses import NewToken, OldSecretView, RevokedToken, RotatedToken, Tokens, TokenView
@@ -287,9 +287,7 @@ def _expires(token: Token) -> str | None:
 
 def _post(handler: Callable[[Call], object], body: Body, response: type) -> Endpoint:
     facts = [Fact.CHANGES_TOKENS]
-    return Endpoint(
-        handler, "write", body=body, responses={200: response}, permission="operate", scope="all", facts=facts
-    )
+    return for_operators(handler, body=body, responses={200: response}, facts=facts)
 
 
 def _action(handler: Callable[[Call], object], body: Body, response: type) -> Route:
@@ -302,31 +300,23 @@ ROUTES: Final = (
     Route.of(
         "tokens",
         "/api/v1/tokens",
-        GET=Endpoint(
+        GET=for_operators(
             list_tokens,
-            "read",
             PAGE_QUERY,
             topic=topics.anything,
             responses={200: Tokens},
-            permission="operate",
-            scope="all",
         ),
-        POST=Endpoint(
+        POST=for_operators(
             create,
-            "write",
             body=CREATE,
             responses={201: NewToken},
-            permission="operate",
-            scope="all",
             facts=[Fact.CHANGES_TOKENS],
         ),
     ),
     Route.of(
         "token",
         "/api/v1/tokens/{name}",
-        DELETE=Endpoint(
-            revoke, "write", responses={204: None}, permission="operate", scope="all", facts=[Fact.CHANGES_TOKENS]
-        ),
+        DELETE=for_operators(revoke, responses={204: None}, facts=[Fact.CHANGES_TOKENS]),
     ),
     Route.of("revocations", "/api/v1/revocations", POST=_post(revoke_value, REVOKE, RevokedToken)),
     _action(rotate, ROTATE, RotatedToken),

@@ -67,7 +67,5 @@ def _granted(allows: Callable[[Permission], bool]) -> list[Permission]:
 ROUTE: Final = Route.of(
     "whoami",
     "/api/v1/whoami",
-    GET=Endpoint(
-        whoami, "plain", _QUERY, responses={200: Whoami}, permission="open", scope="caller", facts=[Fact.NEEDS_NODE]
-    ),
+    GET=Endpoint(whoami, _QUERY, responses={200: Whoami}, permission="open", scope="caller", facts=[Fact.NEEDS_NODE]),
 )

@@ -54,21 +54,6 @@ _KEEP_ALIVE: Final = RawResponse()
 _feed_parser: Final = web.RequestHandler.data_received
 
 
-class ErrorRenderer(Protocol):
-    """The part of the application that formats errors for connections without a valid request."""
-
-    def raw_problem(self, error: RegistryError) -> bytes:
-        """Return the error as a complete response with ``Connection: close``."""
-
-
-class Served(Protocol):
-    """The application that a server belongs to."""
-
-    @property
-    def responses(self) -> ErrorRenderer:
-        """The builder of its responses."""
-
-
 class LongPoll(Protocol):
     """A blocking query or watch that must stop when its connection closes."""
 
@@ -331,7 +316,7 @@ class Connection(web.RequestHandler):
         """Send an error response and close."""
         self._flush()
         if self.transport is not None:
-            self.transport.write(self.server.app.responses.raw_problem(error))
+            self.transport.write(self.server.raw_problem(error))
         self._close_gracefully()
 
     def _close_gracefully(self) -> None:
@@ -438,9 +423,10 @@ class Server(web.Server):
         on_shutdown: called after the last connection has closed.
     """
 
-    def __init__(self, handler: Handler, app: Served) -> None:
+    def __init__(self, handler: Handler, raw_problem: Callable[[RegistryError], bytes], app: object) -> None:
         super().__init__(handler, request_factory=self._new_request)
         self.loop: Final = asyncio.get_running_loop()
+        self.raw_problem: Final = raw_problem  # renders an error as a complete response with `Connection: close`
         self.app: Final = app
         self.clock = 0.0
         self.arrivals: Final = Arrivals()

@@ -19,7 +19,7 @@ from discovery.api.schema import views
 from discovery.command import Note, Notes
 from discovery.errors import RegistryError
 from discovery.feed.frames import Sample
-from discovery.registry.audit import Writer
+from discovery.registry.served import ServedRegistry
 
 logger: Final = logging.getLogger("discovery.audit")
 
@@ -47,7 +47,7 @@ class _Request(NamedTuple):
 class IdentityAudit:
     """The requests that the node ``node`` has not written to the audit trail yet."""
 
-    def __init__(self, registry: Writer, node: str) -> None:
+    def __init__(self, registry: ServedRegistry, node: str) -> None:
         self._registry, self._node = registry, node
         self._counts = {"issued": 0, "refused": 0, "failed": 0}
         self._pending: dict[_Request, tuple[int, float]] = {}  # how often, and the Unix time of the first

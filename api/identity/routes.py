@@ -20,7 +20,6 @@ from discovery.api.caller import AGENT_TOKEN
 from discovery.api.http.request_guard import RateLimiter
 from discovery.api.identity.audit import IdentityAudit
 from discovery.api.join.authority import Authority
-from discovery.api.request.backends import ServedRegistry
 from discovery.api.request.context import UNCACHED_WRITE, Call
 from discovery.api.request.facts import Fact
 from discovery.api.request.router import Endpoint, Route
@@ -28,6 +27,7 @@ from discovery.api.request.token_access import EdgeAccess, TokenAccess
 from discovery.api.schema.types import TEXT, Body, Field
 from discovery.errors import ClientError, Conflict, Forbidden, ServerError, Unauthorized
 from discovery.naming import sites
+from discovery.registry.served import ServedRegistry
 from discovery.reserved_keys.agents import PERMISSION_TARGET
 from discovery.security import identity
 
@@ -185,10 +185,9 @@ def _refuse_name_of_node(call: Call, host: str, own_names: Iterable[str]) -> Non
 ROUTE: Final = Route.of(
     "identity",
     "/api/v1/namespaces/{namespace}/services/{service}/identity",
-    GET=Endpoint(get, "plain", responses={200: IdentityVersion}, permission="register", scope="exact"),
+    GET=Endpoint(get, responses={200: IdentityVersion}, permission="register", scope="exact"),
     POST=Endpoint(
         post,
-        "write",
         body_max=limits.IDENTITY_REQUEST_BYTES_MAX,
         body=REQUEST,
         responses={200: ServiceIdentity},

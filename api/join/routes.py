@@ -221,7 +221,7 @@ def _settings(call: Call, id: str, ca: str) -> tuple[str, str, str, list[MemberA
 
 
 def _post(name: str, handler: object, body: Body, response: type) -> Route:
-    endpoint = Endpoint(handler, "write", body=body, responses={200: response}, permission="open")
+    endpoint = Endpoint(handler, body=body, responses={200: response}, permission="open")
     return Route.of(f"join_{name}", f"/api/v1/join/{name}", POST=endpoint)
 
 
@@ -229,7 +229,7 @@ ROUTES: Final = (
     Route.of(
         "join_ca",
         "/api/v1/join/ca",
-        GET=Endpoint(certificates, "plain", responses={200: Certificates}, permission="open"),
+        GET=Endpoint(certificates, responses={200: Certificates}, permission="open"),
     ),
     _post("node", join_node, members.ADD, NodeGrant),
     _post("member", add_member, members.ADD, JoinedMember),

@@ -89,7 +89,7 @@ async def logout(request: ConsulRequest) -> web.Response:
 
 
 def _route(path: str, method: str, handler: Handler, *facts: Fact) -> Route:
-    endpoint = Endpoint(with_plain_errors(handler), "plain", permission="open", facts=(Fact.NEEDS_NODE, *facts))
+    endpoint = Endpoint(with_plain_errors(handler), permission="open", facts=(Fact.NEEDS_NODE, *facts))
     return Route(f"consul_acl_{path.replace('/', '_')}", f"/v1/acl/{path}", {method: endpoint})
 
 

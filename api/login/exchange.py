@@ -24,7 +24,6 @@ from discovery.api.http.request_guard import RateLimiter
 from discovery.api.http.server import client_of
 from discovery.api.login import issuers, jwts, rules
 from discovery.api.login.key_urls import RETRY_S, KeyUrls
-from discovery.api.request.backends import ServedRegistry
 from discovery.api.request.context import Call
 from discovery.command import DropToken, PutToken, ReplaceToken
 from discovery.conditions import Condition
@@ -32,6 +31,7 @@ from discovery.errors import Forbidden, NotApplied, PreconditionFailed, TooLarge
 from discovery.model import Token
 from discovery.registry import audit
 from discovery.registry.clocks import cluster_time
+from discovery.registry.served import ServedRegistry
 from discovery.reserved_keys.issuer_record import Issuer
 from discovery.security import tokens
 

@@ -13,10 +13,10 @@ import msgspec
 
 from discovery import limits
 from discovery.api.login import issuers, jwts
-from discovery.api.request.backends import ServedRegistry
 from discovery.command import Put
 from discovery.conditions import Condition
 from discovery.errors import RegistryError
+from discovery.registry.served import ServedRegistry
 from discovery.reserved_keys.issuer_record import Issuer
 from discovery.security import client_tls
 

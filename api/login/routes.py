@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-from functools import partial
 from typing import Final
 
 import msgspec
@@ -16,7 +15,7 @@ from discovery.api.login import issuers, jwts, key_urls, rules
 from discovery.api.login.exchange import app_of
 from discovery.api.request.context import UNCACHED_WRITE, Call
 from discovery.api.request.facts import Fact
-from discovery.api.request.router import Endpoint, Route
+from discovery.api.request.router import Endpoint, Route, for_operators
 from discovery.api.schema import codec, views
 from discovery.api.schema.requests import LABEL
 from discovery.api.schema.types import DURATION, TEXT, Body, Field, Kind, list_of, nullable
@@ -190,24 +189,21 @@ async def delete_issuer(call: Call) -> web.StreamResponse:
 
 _LOGIN: Final = Endpoint(
     login,
-    "write",
     body_max=limits.LOGIN_BYTES_MAX,
     body=LOGIN,
     responses={200: Login},
     permission="open",
     facts=[Fact.NEEDS_NODE, Fact.CHANGES_TOKENS],
 )
-_for_operators: Final = partial(Endpoint, permission="operate", scope="all")
-_LIST: Final = _for_operators(list_issuers, "read", topic=topics.anything, responses={200: Issuers})
-_PUT: Final = _for_operators(
+_LIST: Final = for_operators(list_issuers, topic=topics.anything, responses={200: Issuers})
+_PUT: Final = for_operators(
     put_issuer,
-    "write",
     body_max=limits.ISSUER_KEYS_BYTES_MAX,
     body=ISSUER,
     responses={200: IssuerView, 201: IssuerView},
     facts=[Fact.CHANGES_TOKENS],
 )
-_DELETE: Final = _for_operators(delete_issuer, "write", responses={200: RemovedIssuer}, facts=[Fact.CHANGES_TOKENS])
+_DELETE: Final = for_operators(delete_issuer, responses={200: RemovedIssuer}, facts=[Fact.CHANGES_TOKENS])
 ROUTES: Final = (
     Route.of("login", "/api/v1/login", POST=_LOGIN),
     Route.of("issuers", "/api/v1/issuers", GET=_LIST),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractContextManager
 from typing import Protocol, TypeVar
 
@@ -10,7 +10,7 @@ from aiohttp import web
 
 from discovery.agent.view import HostView
 from discovery.api.http.body import Uploads
-from discovery.api.request.backends import ReplacedStates, Resolver, ServedRegistry
+from discovery.api.request.backends import ReplacedStates, Resolver
 from discovery.api.request.candidate_cache import CandidateCache
 from discovery.api.request.coalescing import Coalescer
 from discovery.api.request.list_cache import ListCache
@@ -24,6 +24,7 @@ from discovery.consul.group_commit import GroupCommit
 from discovery.errors import RegistryError
 from discovery.model import Instance
 from discovery.registry.agent_directory import AgentDirectory
+from discovery.registry.served import ServedRegistry
 from discovery.registry.token_index import TokenIndex
 from discovery.reserved_keys.agents import AgentInfo, Caller
 from discovery.store import Store
@@ -60,14 +61,32 @@ class LongPolls(Protocol[CallT]):
 
 
 class Application(Protocol[CallT]):
-    """The part of :class:`discovery.api.app.App` that handlers use."""
+    """The part of :class:`discovery.api.app.App` that handlers use. ``ApiSettings`` describes its settings."""
 
+    replaced_states: ReplacedStates | None
+    bodies: Uploads
+    quorum: QuorumMonitor
+    member_news: MemberNews
+    listing_cache: ListingCache
+    candidate_cache: CandidateCache
+    group_commit: GroupCommit
+    list_cache: ListCache
+    coalescer: Coalescer
+    watches: WatchManager
+    tokens: TokenIndex
+    view: HostView
+    registry: ServedRegistry
+    resolver: Resolver
+    allowed: Allowlist
+    zone: str
+    dns_addresses: tuple[str, ...]
+    is_unit: bool
+    agent: AgentInfo
+    agents: AgentDirectory
+    reload: Callable[[], Awaitable[None]] | None
+    definition_errors: Callable[[], int]
     backups: int
     restoring: bool
-
-    @property
-    def replaced_states(self) -> ReplacedStates | None:
-        """The copies for undoing a restore, or ``None`` if this server stores no state."""
 
     def refuse_during_rotation(self) -> None:
         """Raise Conflict if a new node would get only half of the cluster's credentials."""
@@ -77,95 +96,11 @@ class Application(Protocol[CallT]):
         """The builder of responses with the common headers."""
 
     @property
-    def bodies(self) -> Uploads:
-        """The request bodies that are still arriving."""
-
-    @property
     def long_polls(self) -> LongPolls[CallT]:
         """The counter of blocking queries and watches."""
 
-    @property
-    def quorum(self) -> QuorumMonitor:
-        """The consistent reads that are waiting."""
-
-    @property
-    def member_news(self) -> MemberNews:
-        """The list of members that clients learn."""
-
-    @property
-    def listing_cache(self) -> ListingCache:
-        """The cached listings of the web UI."""
-
-    @property
-    def candidate_cache(self) -> CandidateCache:
-        """The cached candidates of large services."""
-
-    @property
-    def group_commit(self) -> GroupCommit:
-        """The Consul registrations that are on their way to the log."""
-
-    @property
-    def list_cache(self) -> ListCache:
-        """The cache of encoded instance lists."""
-
-    @property
-    def coalescer(self) -> Coalescer:
-        """The queued and shared reads."""
-
-    @property
-    def watches(self) -> WatchManager:
-        """The open watches."""
-
-    @property
-    def tokens(self) -> TokenIndex:
-        """The secrets of the tokens, and their recent use."""
-
-    @property
-    def view(self) -> HostView:
-        """The store as the callers on this host see it."""
-
     def consul_view(self, spec: Instance, store: Store | None = None) -> ConsulView | None:
         """Return the names of an instance that was registered through the Consul API."""
-
-    @property
-    def registry(self) -> ServedRegistry:
-        """The target of reads and writes."""
-
-    @property
-    def resolver(self) -> Resolver:
-        """The DNS lookup code."""
-
-    @property
-    def allowed(self) -> Allowlist:
-        """The addresses that health checks may connect to."""
-
-    @property
-    def zone(self) -> str:
-        """The DNS suffix."""
-
-    @property
-    def dns_addresses(self) -> Sequence[str]:
-        """The addresses on which this host serves DNS, ``IP:PORT``."""
-
-    @property
-    def is_unit(self) -> bool:
-        """Whether this daemon runs as ``discovery.service``."""
-
-    @property
-    def agent(self) -> AgentInfo:
-        """The description of this node or edge as an agent."""
-
-    @property
-    def agents(self) -> AgentDirectory:
-        """The agents of the cluster, with their hosts."""
-
-    @property
-    def reload(self) -> Callable[[], Awaitable[None]] | None:
-        """Reloads the configuration as SIGHUP does; ``None`` without a supervisor."""
-
-    @property
-    def definition_errors(self) -> Callable[[], int]:
-        """Returns how many errors keep services or checks of this host's files from being registered."""
 
     def caller(self, call: CallT) -> Caller:
         """Identify the client of a request, and the agent that it called."""

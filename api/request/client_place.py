@@ -4,28 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
-from typing import Final, Protocol
+from typing import TYPE_CHECKING, Final
 
 from discovery.reserved_keys.agents import ClientPlace
 
+if TYPE_CHECKING:
+    from discovery.system.netlink import Link
+
 VIRTUAL_PORTS: Final = frozenset({"veth", "netkit", "dummy"})
 """The kinds of bridge ports that lead only to namespaces of this host. Any other port may lead to other machines."""
-
-
-class Link(Protocol):
-    """A network interface, as in :class:`discovery.system.netlink.Link`."""
-
-    @property
-    def id(self) -> int:
-        """Its index."""
-
-    @property
-    def kind(self) -> str:
-        """Its driver; empty for hardware."""
-
-    @property
-    def master(self) -> int:
-        """The index of the bridge that it is a port of, or 0."""
 
 
 def _contains_any(network: IPv4Network | IPv6Network, others: Sequence[IPv4Network | IPv6Network]) -> bool:

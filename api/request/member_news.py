@@ -18,7 +18,7 @@ from multidict import istr
 from discovery.access.acl import Access
 from discovery.api.http.raw_response import RawResponse
 from discovery.model import Token
-from discovery.registry.metrics import NodeStats
+from discovery.registry.served import ServedRegistry
 from discovery.retry import server_list
 
 HEADER: Final = istr(server_list.HEADER)
@@ -33,7 +33,7 @@ class MemberNews:
         local_token: is valid only here, so its holder has no use for the members.
     """
 
-    def __init__(self, registry: NodeStats, now: Callable[[], float], local_token: Token | None) -> None:
+    def __init__(self, registry: ServedRegistry, now: Callable[[], float], local_token: Token | None) -> None:
         self._local_name: Final = local_token and local_token.name
         self._registry: Final = registry
         self._now: Final = now

@@ -13,10 +13,11 @@ import asyncio
 import contextlib
 import math
 from collections.abc import AsyncIterator, Callable, Iterator
-from typing import Final, Protocol
+from typing import Final
 
 from discovery import limits
 from discovery.errors import ServerError, Unavailable
+from discovery.registry.served import ServedRegistry
 
 POLL_S: Final = 0.1
 CONFIRM_S: Final = 2.5
@@ -26,20 +27,10 @@ RECONFIRM_S: Final = 0.25
 LOST: Final = "this agent has lost contact with a quorum, or lags behind it; use another agent or retry"
 
 
-class QuorumContact(Protocol):
-    """The part of a node's or an edge's registry that knows about the quorum."""
-
-    def staleness_ms(self) -> int:
-        """Return the time since the local copy was last known to be current."""
-
-    async def barrier(self) -> None:
-        """Wait until local reads are linearizable. Raises Unavailable."""
-
-
 class QuorumMonitor:
     """The consistent reads that are waiting at one agent. It runs only while there are any."""
 
-    def __init__(self, registry: QuorumContact) -> None:
+    def __init__(self, registry: ServedRegistry) -> None:
         self._registry: Final = registry
         self._readers: Final[dict[Callable[[], object], None]] = {}
         self._task: asyncio.Task[None] | None = None

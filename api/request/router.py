@@ -8,6 +8,7 @@ the rest too, up to any literal segments that follow it in the pattern, and is d
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping
+from functools import partial
 from typing import Any, Final, Literal
 
 import msgspec
@@ -58,9 +59,7 @@ class Endpoint(AccessRule, frozen=True):
     Args:
         handler: ``async def handler(call) -> web.StreamResponse``. The first line of its docstring is the OpenAPI
             summary.
-        kind: ``read`` accepts ``?consistency=``, ``?index=`` and ``?wait=``. ``stream`` accepts ``?consistency=``; it
-            never ends, so it has no HEAD. ``write`` accepts ``?visible=``. The query of ``plain`` is not parsed.
-        query: the names of its other query parameters.
+        query: the names of its query parameters, besides those of its kind.
         body_max: in bytes; 0 for ``limits.HTTP_BODY_BYTES_MAX``. Without this and ``body``, the body must be empty.
         streams_body: the handler reads the body itself, chunk by chunk.
         topic: for a read, ``def topic(call) -> Topic``, the part of the state whose last change is its index.
@@ -74,10 +73,11 @@ class Endpoint(AccessRule, frozen=True):
             types.
         media: the media type of the responses that have no such mapping.
         facts: what its requests do or need.
+        kind: ``read`` accepts ``?consistency=``, ``?index=`` and ``?wait=``. ``stream`` accepts ``?consistency=``; it
+            never ends, so it has no HEAD. ``write`` accepts ``?visible=``. The query of ``plain`` is not parsed.
     """
 
     handler: Any
-    kind: Kind
     query: frozenset[str] = frozenset()
     body_max: int = 0
     streams_body: bool = False
@@ -91,6 +91,11 @@ class Endpoint(AccessRule, frozen=True):
     responses: Mapping[int, Any] = {}
     media: str = "application/json"
     facts: Collection[Fact] = ()
+    kind: Kind = "plain"
+
+
+for_operators: Final = partial(Endpoint, permission="operate", scope="all")
+"""Return an endpoint that needs the permission to operate the whole cluster."""
 
 
 class Route(msgspec.Struct, frozen=True):
@@ -111,7 +116,12 @@ class Route(msgspec.Struct, frozen=True):
 
     @classmethod
     def of(cls, name: str, pattern: str, **methods: Endpoint) -> Route:
-        """Return the route with these endpoints, such as ``GET=Endpoint(…)``."""
+        """Return a route of the native API. A GET with a topic is a ``read``, and any other method is a ``write``."""
+        for method, endpoint in methods.items():
+            if method != "GET":
+                methods[method] = msgspec.structs.replace(endpoint, kind="write")
+            elif endpoint.topic is not None:
+                methods[method] = msgspec.structs.replace(endpoint, kind="read")
         return cls(name, pattern, methods)
 
     def with_each(self, change: Callable[[Route, str, Endpoint], Endpoint]) -> Route:

@@ -93,6 +93,10 @@ class Body(msgspec.Struct, frozen=True, dict=True):
         """The type of this object as a field of another body."""
         return Kind(self.read_value, self.schema)
 
+    def kind_of(self, struct: Callable[..., object]) -> Kind:
+        """Return :attr:`kind`, but parsed to a struct with the same fields."""
+        return Kind(lambda field, value: struct(**self.read_value(field, value)), self.schema)
+
 
 def _accepts_null(kind: Kind) -> bool:
     try:

@@ -18,7 +18,7 @@ from discovery.api.watch.encoding import Chunk, Format
 from discovery.errors import Compacted, Overloaded
 from discovery.feed import edge_frames, frames
 from discovery.model import ChangeSet, Token
-from discovery.registry.metrics import NodeStats
+from discovery.registry.served import ServedRegistry
 from discovery.registry.sized_cache import SizedCache
 from discovery.reserved_keys import edge_keys
 from discovery.store import Store
@@ -86,7 +86,7 @@ class ChangeSetEncoder:
             raise Compacted(_OVERSIZED.format(revision))
 
 
-def state_chunk(node: NodeStats, tokens: Mapping[str, Token] | None, format: Format, now: float) -> Chunk:
+def state_chunk(node: ServedRegistry, tokens: Mapping[str, Token] | None, format: Format, now: float) -> Chunk:
     """Encode the node's status. This frame has no revision and may be sent between any two others."""
     status = node.status()
     token_list = None if tokens is None else tuple(secrets_of(tokens.values()))

@@ -14,7 +14,7 @@ import logging
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
-from typing import Final, Protocol
+from typing import Final
 
 from msgspec import structs
 
@@ -26,9 +26,8 @@ from discovery.api.watch.fanout import Fanout
 from discovery.api.watch.initial_state import InitialState
 from discovery.api.watch.watcher import SLOW, Watcher
 from discovery.model import ChangeSet
-from discovery.registry.metrics import NodeStats
+from discovery.registry.served import ServedRegistry
 from discovery.registry.topics import Topic, TopicIndex, index_of
-from discovery.registry.waiters import ChangeNotifier
 from discovery.store import Store
 
 logger: Final = logging.getLogger(__name__)
@@ -38,14 +37,6 @@ STEPS_PER_SLICE: Final = 200  # writes reach the kernel after the slice, at abou
 TICK_S: Final = 1.0  # discovery.liveness.kernel expects a write to each feed this often
 TIMER_S_MIN: Final = 0.001  # uvloop runs a shorter timer at once
 HURRIED_MAX: Final = 4  # more feeds from one address belong to a proxy, and most of them wait for nothing
-
-
-class Node(NodeStats, Protocol):
-    """The part of the registry that watches need."""
-
-    @property
-    def waiting(self) -> ChangeNotifier:
-        """The source of change notifications."""
 
 
 class WatchManager:
@@ -59,7 +50,11 @@ class WatchManager:
     """
 
     def __init__(
-        self, node: Node, zone: str, now: Callable[[], float] = time.monotonic, consul: ConsulNames = lambda _: None
+        self,
+        node: ServedRegistry,
+        zone: str,
+        now: Callable[[], float] = time.monotonic,
+        consul: ConsulNames = lambda _: None,
     ) -> None:
         self.now: Final = now
         self.encoder: Final = ChangeEncoder(zone, lambda id: self.store.brief_lease(id), consul)
@@ -85,7 +80,7 @@ class WatchManager:
         node.waiting.on_close.append(self.closed)
 
     @classmethod
-    def of(cls, node: Node) -> WatchManager:
+    def of(cls, node: ServedRegistry) -> WatchManager:
         """Return the manager of a node whose API has started."""
         return next(listener for listener in node.waiting.listeners if isinstance(listener, cls))
 

@@ -25,6 +25,7 @@ from discovery.checks.scripts import Scripts
 from discovery.conditions import Condition
 from discovery.consul.fields import ConsulError
 from discovery.errors import ClientError, ConfigError, NotApplied, OutcomeUnknown, Overloaded, RegistryError
+from discovery.system.tasks import wait_for_event
 
 logger: Final = logging.getLogger(__name__)
 
@@ -93,11 +94,8 @@ class FileApplier:
             ConfigError: a file is invalid, or a definition was refused.
             OutcomeUnknown: the reload is still in progress.
         """
-        try:
-            async with asyncio.timeout(RELOAD_WAIT_S):
-                await self._reloaded.wait()
-        except TimeoutError:
-            raise OutcomeUnknown("timed out waiting for the service files to be applied; see the log") from None
+        if not await wait_for_event(self._reloaded, RELOAD_WAIT_S):
+            raise OutcomeUnknown("timed out waiting for the service files to be applied; see the log")
         if self._directory.errors:
             raise ConfigError(f"reloaded, except for an invalid file: {self._directory.errors[0]}")
         if self._refusals:

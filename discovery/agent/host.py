@@ -9,16 +9,16 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from functools import partial
-from typing import Final, Protocol
+from typing import Final
 
 from msgspec.structs import replace
 
 from discovery import limits
 from discovery.agent import decisions, entries, transitions
 from discovery.agent.dropped_changes import DroppedChanges
-from discovery.agent.entries import Location, Name
+from discovery.agent.entries import Name
 from discovery.agent.proofs import Proofs
 from discovery.agent.publisher import Overrides, Publisher
 from discovery.agent.record import ABSENCE_S
@@ -31,10 +31,9 @@ from discovery.agent.view import HostView
 from discovery.checks.subjects import Declared, Key
 from discovery.conditions import Condition
 from discovery.errors import RegistryError
-from discovery.model import ChangeSet, Lease, PortFinding
-from discovery.raft.protocol.status import RaftStatus
+from discovery.model import ChangeSet
 from discovery.registry.agent_directory import AgentDirectory
-from discovery.registry.waiters import ChangeNotifier
+from discovery.registry.served import ServedRegistry
 from discovery.reserved_keys import consul_records
 from discovery.reserved_keys.agents import AgentInfo, is_loopback
 from discovery.store import Store
@@ -62,31 +61,11 @@ def _without_proof(names: list[Name]) -> Condition:
     return Condition("host_record", what, remedy, "advice")
 
 
-class State(Protocol):
-    """The part of a node's registry or an edge's replica that the host uses."""
-
-    store: Store
-    waiting: ChangeNotifier
-
-    @property
-    def level(self) -> int:
-        """The feature level in force, or 0 on an edge that has heard from no node yet."""
-
-    def staleness_ms(self) -> int:
-        """Return the time since the copy was last known to be current."""
-
-    def status(self) -> RaftStatus:
-        """Return the cluster status as this agent sees it."""
-
-    async def renew_lease(self, id: int) -> Lease:
-        """Renew a lease. Raises RegistryError."""
-
-
 _uptime_s: Final = partial(time.clock_gettime, time.CLOCK_BOOTTIME)  # unlike the monotonic clock, it runs in a suspend
 
 
 class Host:
-    """A record with its store, its file and its clock. Run :meth:`watch` and :meth:`save_regularly` as tasks.
+    """A record with its store, its file and its clock. Run :meth:`watch` and the ``saver`` as tasks.
 
     Args:
         override: sets the instances that the host's DNS serves instead of the store's.
@@ -105,7 +84,7 @@ class Host:
     def __init__(
         self,
         file: RecordFile,
-        state: State,
+        state: ServedRegistry,
         override: Callable[[Overrides], None],
         own_token: Callable[[], str] | None = None,
         clock: Callable[[], float] = _uptime_s,
@@ -206,10 +185,6 @@ class Host:
         """Note the result of an active check."""
         self.record.probed(key, status, self.clock(), is_declared=is_declared)
         self.changed()
-
-    def set_port_findings(self, findings: Mapping[Location, PortFinding]) -> None:
-        """Make these instances suspect on this host at once, in place of those from the previous call."""
-        self.publisher.set_port_findings(findings)
 
     # Time
 
@@ -335,14 +310,6 @@ class Host:
         return not any(decisions.is_served_dead(slot, node_checks, situation.store) for slot in slots)
 
     # The disk
-
-    async def save_regularly(self) -> None:
-        """Save the record, and get the vouchers that it lacks, until canceled."""
-        await self.saver.run(self.request_vouchers)
-
-    async def save(self) -> None:
-        """Save the record now."""
-        await self.saver.save()
 
     async def request_vouchers(self) -> None:
         """On an edge, get the missing vouchers for its clients' tokens. After a failure, the next call tries again."""

@@ -32,6 +32,7 @@ from discovery.reserved_keys.agents import (
     AgentInfo,
 )
 from discovery.retry.backoff import retry_delay_s
+from discovery.system.tasks import wait_for_event
 
 logger: Final = logging.getLogger(__name__)
 
@@ -115,11 +116,9 @@ class AgentLoop:
 
     async def wait_decided(self) -> None:
         """Wait briefly until the first registration is accepted or refused. Call this before reporting readiness."""
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(READY_WAIT_S):
-                if not self._decided.is_set():
-                    self.wake()
-                await self._decided.wait()
+        if not self._decided.is_set():
+            self.wake()
+            await wait_for_event(self._decided, READY_WAIT_S)
 
     async def run(self) -> None:
         """Register and renew until canceled."""
@@ -138,9 +137,7 @@ class AgentLoop:
                 self.is_contested = self._is_copy  # a rebooted host needs its checks during a cut
                 failures += 1
                 pause_s = retry_delay_s(failures, RETRY_S_MAX, min_s=RETRY_S)
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(pause_s):
-                    await self._wake.wait()
+            await wait_for_event(self._wake, pause_s)
 
     async def renew_last(self) -> None:
         """Renew once more at shutdown, so that a restart has the whole TTL.
@@ -173,7 +170,7 @@ class AgentLoop:
                 self._accepted = None
 
         if self.reconciler is not None and not self.is_duplicate:
-            await self.reconciler.send_removals()
+            await self.reconciler.corrector.send_removals()
         before = self._accepted
         self._accepted = _Accepted(agent, await self._transport.register(agent))
         self.refusal = ""

@@ -8,7 +8,6 @@ the next one.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import math
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
@@ -17,14 +16,16 @@ from typing import Final
 from discovery import limits
 from discovery.agent.closed_ports import ClosedPorts, Endpoint, is_watchable
 from discovery.agent.entries import Location, location_of
-from discovery.agent.host import Host, State
+from discovery.agent.host import Host
 from discovery.checks.accept_queues import AcceptQueues
 from discovery.command import PortState
 from discovery.conditions import Condition
 from discovery.errors import RegistryError
 from discovery.model import ChangeSet, Doubt, InstanceRecord, PortFinding
+from discovery.registry.served import ServedRegistry
 from discovery.reserved_keys.agents import stored_settings
 from discovery.system import listeners, netlink
+from discovery.system.tasks import wait_for_event
 from discovery.traffic.marks import REASONS, host_of
 
 logger: Final = logging.getLogger(__name__)
@@ -49,7 +50,9 @@ class PortWatch:
         send: reports ports to the cluster. Raises RegistryError.
     """
 
-    def __init__(self, host: Host, state: State, send: Callable[[tuple[PortState, ...]], Awaitable[object]]) -> None:
+    def __init__(
+        self, host: Host, state: ServedRegistry, send: Callable[[tuple[PortState, ...]], Awaitable[object]]
+    ) -> None:
         self._host: Final = host
         self._state: Final = state
         self._send: Final = send
@@ -140,9 +143,7 @@ class PortWatch:
             self._publish(self._ports)
             await asyncio.sleep(POLL_S)
             if not (self._ports.endpoints or self._findings or self._reports):
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(SLOW_POLL_S if self._has_candidates else None):
-                        await self._has_changed.wait()
+                await wait_for_event(self._has_changed, SLOW_POLL_S if self._has_candidates else None)
 
     async def _observe(self) -> None:
         now = self._host.clock()
@@ -232,7 +233,7 @@ class PortWatch:
         for location, finding in sorted(findings.items() - self._findings.items()):
             logger.info("instance %s is suspect, because %s", "/".join(location), REASONS[finding])
         self._findings = findings
-        self._host.set_port_findings(findings)
+        self._host.publisher.set_port_findings(findings)
 
         affected = self._marked | self._own_instances(self._state.store.instance, findings)
         corrections = ports.corrections(affected, doubts, now)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import math
 from collections.abc import Callable
@@ -17,6 +16,7 @@ from discovery.agent.transport import Transport
 from discovery.checks.allowlist import Allowlist
 from discovery.checks.scripts import Scripts
 from discovery.errors import RegistryError
+from discovery.system.tasks import wait_for_event
 
 logger: Final = logging.getLogger(__name__)
 
@@ -67,9 +67,7 @@ class Reconciler:
             is_starting = self.files.is_starting and clock() < warn_at_s < math.inf
             lacks_contact = self.host.has_heard_from_cluster and not self.host.record.in_contact
             await asyncio.sleep(PASS_INTERVAL_S)
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(STARTUP_POLL_S if is_starting or lacks_contact else POLL_S):
-                    await self._wake.wait()
+            await wait_for_event(self._wake, STARTUP_POLL_S if is_starting or lacks_contact else POLL_S)
 
     async def reconcile(self, now: float) -> None:
         """Make one pass. Raises RegistryError during an outage."""
@@ -83,7 +81,3 @@ class Reconciler:
             await self.files.show_in_outage()
             raise
         self.files.end_outage()
-
-    async def send_removals(self) -> None:
-        """Call :meth:`Corrector.send_removals`."""
-        await self.corrector.send_removals()

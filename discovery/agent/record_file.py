@@ -18,7 +18,6 @@ from typing import Final, Literal
 import msgspec
 
 from discovery.agent import record_format_1
-from discovery.agent.permission import Proof
 from discovery.agent.proofs import Proofs
 from discovery.agent.record import Contents, HostRecord
 from discovery.store import Store
@@ -40,10 +39,6 @@ class _Header(msgspec.Struct):
 
 class _Saved(_Header):
     contents: Contents
-
-
-def _encode_proof(proof: Proof) -> str:
-    return proof.saved
 
 
 def boot_id() -> str:
@@ -111,7 +106,7 @@ class RecordFile:
     def encode(self, record: HostRecord) -> bytes:
         """Return the content of the file."""
         saved = _Saved(2, record.agent, record.id, record.boot, record.contents())
-        return msgspec.json.encode(saved, enc_hook=_encode_proof)
+        return msgspec.json.encode(saved, enc_hook=lambda proof: proof.saved)
 
     def write(self, data: bytes) -> bool:
         """Replace the file, and return whether that succeeded."""

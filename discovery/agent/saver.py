@@ -11,6 +11,7 @@ from discovery.agent.record import HostRecord
 from discovery.agent.record_file import RecordFile
 from discovery.conditions import Condition, unsaved
 from discovery.errors import OutcomeUnknown
+from discovery.system.tasks import wait_for_event
 
 SAVE_INTERVAL_S: Final = 2.0
 SAVE_PAUSE_S: Final = 0.25
@@ -35,9 +36,7 @@ class Saver:
     async def run(self, after_each: Callable[[], Awaitable[None]]) -> None:
         """Save the record until canceled. If it is unchanged, touch its file to show that the agent still runs."""
         while True:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(SAVE_INTERVAL_S):
-                    await self._is_due.wait()
+            await wait_for_event(self._is_due, SAVE_INTERVAL_S)
             self._is_due.clear()
             await self._save()
             await after_each()

@@ -47,7 +47,7 @@ class LocalServices:
         """Start the background tasks."""
         tasks.spawn("reconciler", self.reconciler.run())
         tasks.spawn("host record", self.host.watch())
-        tasks.spawn("saving the host record", self.host.save_regularly())
+        tasks.spawn("saving the host record", self.host.saver.run(self.host.request_vouchers))
         if self._has_files:
             tasks.spawn("service files", self._watch_files())
 

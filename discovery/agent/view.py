@@ -22,7 +22,7 @@ from discovery.agent import entries
 from discovery.agent.entries import Entry, Location
 from discovery.mappings import changed_keys
 from discovery.model import Change, ChangeSet, Instance, InstanceRecord, KeyRecord
-from discovery.registry.agent_directory import Source
+from discovery.registry.served import ServedRegistry
 from discovery.reserved_keys import consul_names, consul_records, core_keys
 from discovery.reserved_keys.consul_records import CheckRecord
 from discovery.store import Store
@@ -62,7 +62,7 @@ class HostView:
         listeners: called after each new edition.
     """
 
-    def __init__(self, source: Source) -> None:
+    def __init__(self, source: ServedRegistry) -> None:
         self.edition = 0
         self.editions: Final[dict[Service, int]] = {}
         self.changed: list[Location] = []
@@ -87,7 +87,7 @@ class HostView:
         self._retracted_at_revision = -1  # when the host last took back all that it knew better
 
     @classmethod
-    def of(cls, source: Source) -> HostView:
+    def of(cls, source: ServedRegistry) -> HostView:
         """Return the view of a registry, creating it on first use."""
         listeners = source.waiting.catalog_listeners
         for listener in listeners:

@@ -26,10 +26,11 @@ from discovery.checks.subjects import CheckedConsul, CheckedInstance, Declared, 
 from discovery.errors import RegistryError
 from discovery.feed.frames import Sample
 from discovery.model import CHECK_TYPES, ChangeSet, InstanceRecord
+from discovery.registry.served import ServedRegistry
 from discovery.registry.waiters import ChangeNotifier
 from discovery.store import Store
 from discovery.system import resources
-from discovery.system.tasks import BackgroundTasks
+from discovery.system.tasks import BackgroundTasks, wait_for_event
 
 if TYPE_CHECKING:  # an edge uses this module too, and has no Raft
     from discovery.registry.service import Registry
@@ -55,14 +56,6 @@ CONSUL_CHECKS_PER_TURN: Final = 100
 """Consul checks loaded per event loop iteration. Each is decoded and validated."""
 FINAL_RENEWAL_S: Final = 1.0
 """The longest time that the last renewal may delay a shutdown."""
-
-
-class State(Protocol):
-    """The part of a node's registry or an edge's replica that the runner uses."""
-
-    node_id: str
-    store: Store
-    waiting: ChangeNotifier
 
 
 class ConsulSource(Protocol):
@@ -119,7 +112,7 @@ class Runner:
 
     def __init__(
         self,
-        state: State,
+        state: ServedRegistry,
         backend: Backend,
         allowlist: Allowlist,
         fatal: Callable[[str, BaseException], object],
@@ -325,9 +318,7 @@ class Runner:
         if wait_s <= 0 or self._scheduler.waiting:
             await asyncio.sleep(ROUND_INTERVAL_S)  # there is a backlog, but the node must also have time for heartbeats
             return
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(min(max(wait_s, ROUND_INTERVAL_S), POLL_INTERVAL_S)):
-                await self._wake.wait()
+        await wait_for_event(self._wake, min(max(wait_s, ROUND_INTERVAL_S), POLL_INTERVAL_S))
 
     def _on_probe_done(self, task: asyncio.Task[None]) -> None:
         full = len(self._probes) >= self._slots

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from operator import attrgetter
 from typing import Any, Final, Literal, NoReturn
 
 import msgspec
@@ -438,10 +439,7 @@ class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 def value_of(config: Config, key: str) -> Any:
     """Return the value of an option, given its key, such as ``dns.ttl``."""
-    value: Any = config
-    for name in key.split("."):
-        value = getattr(value, name)
-    return value
+    return attrgetter(key)(config)
 
 
 def with_value(config: Config, key: str, value: Any) -> Config:

@@ -381,9 +381,6 @@ def _check_cidrs(config: Config, raw: RawConfig) -> None:
                 ipaddress.ip_network(text)
             except ValueError as error:
                 raw.reject(key, f"must be networks such as 10.0.0.0/8 ({error})", text)
-
-
-def _check_allowlist_size(config: Config, raw: RawConfig) -> None:
     _check_count("checks.allow", config.checks.allow, limits.CHECK_NETWORKS_MAX, "networks", raw)
 
 
@@ -620,7 +617,6 @@ _RULES: Final[tuple[Callable[[Config, RawConfig], None], ...]] = (
     _check_backup,
     _check_services_dir,
     _check_cidrs,
-    _check_allowlist_size,
     _check_client_networks,
     _check_total_size,
     _check_forward,

@@ -13,9 +13,10 @@ from discovery.consul import check_definition, check_plan, check_rules
 from discovery.consul.fields import ConsulError
 from discovery.consul.planner import CatalogPlan
 from discovery.consul.reader import CatalogReader
-from discovery.consul.writer import CatalogBackend, CatalogWriter
+from discovery.consul.writer import CatalogWriter
 from discovery.errors import ClientError
 from discovery.model import InstanceRecord, Verdict
+from discovery.registry.served import ServedRegistry
 from discovery.reserved_keys import consul_names, mirrored
 from discovery.reserved_keys.consul_records import CheckRecord, check_at, key_of
 from discovery.store import Store
@@ -76,7 +77,7 @@ def _aliased_checks(store: Store, reader: CatalogReader, alias: CheckRecord) -> 
     return None if entry is None else reader.effective_checks(entry)
 
 
-async def record_results(registry: CatalogBackend, results: Sequence[ConsulResult], actor: str) -> None:
+async def record_results(registry: ServedRegistry, results: Sequence[ConsulResult], actor: str) -> None:
     """Record the results whose checks are still at the revision that was probed. Raises ServerError."""
     for start in range(0, len(results), BATCH_SIZE):
         batch = await _pass_brake(registry, results[start : start + BATCH_SIZE], actor)
@@ -86,7 +87,7 @@ async def record_results(registry: CatalogBackend, results: Sequence[ConsulResul
                 raise error
 
 
-async def _pass_brake(registry: CatalogBackend, results: Sequence[ConsulResult], actor: str) -> list[ConsulResult]:
+async def _pass_brake(registry: ServedRegistry, results: Sequence[ConsulResult], actor: str) -> list[ConsulResult]:
     """Return the results that the eviction brake does not hold back.
 
     The brake is part of ``ReportChecks``. For a service that has one, that command therefore takes the instance out
@@ -117,7 +118,7 @@ def _braked_instance(store: Store, result: ConsulResult) -> InstanceRecord | Non
     return instance if instance is not None and instance.spec.status == "ready" else None
 
 
-async def _record(registry: CatalogBackend, result: ConsulResult, actor: str) -> None:
+async def _record(registry: ServedRegistry, result: ConsulResult, actor: str) -> None:
     def record(catalog: CatalogPlan) -> None:
         check = check_at(result.key, catalog.plan.key(result.key))
         if check is not None and check.modify == result.revision:

@@ -17,10 +17,11 @@ from discovery.access import host_tokens
 from discovery.consul import node_plan
 from discovery.consul.instance_plan import NODE_SERVICES_PER_PLAN
 from discovery.consul.planner import CatalogPlan
-from discovery.consul.writer import CatalogBackend, CatalogWriter
+from discovery.consul.writer import CatalogWriter
 from discovery.errors import Conflict, NotFound
 from discovery.feed.frames import Sample
 from discovery.registry import host_removal
+from discovery.registry.served import ServedRegistry
 from discovery.reserved_keys import consul_names, core_keys
 from discovery.reserved_keys.agents import (
     COPIED_ID,
@@ -176,7 +177,7 @@ def plan_registration(
 
 
 async def register(
-    registry: CatalogBackend,
+    registry: ServedRegistry,
     agent: AgentInfo,
     actor: str,
     is_gone: Callable[[NodeRecord], Awaitable[bool]] | None = None,
@@ -236,7 +237,7 @@ def plan_removal(catalog: CatalogPlan, name: str) -> None:
     node_plan.remove_agent(catalog, name)
 
 
-async def remove(registry: CatalogBackend, name: str, actor: str, *, even_if_alive: bool = False) -> str:
+async def remove(registry: ServedRegistry, name: str, actor: str, *, even_if_alive: bool = False) -> str:
     """Remove an agent with its local services, and revoke the token that it received when it joined.
 
     The token goes first, so that the agent cannot register again. It is also revoked if the agent was already reaped.

@@ -8,7 +8,6 @@ trail and quotas name. If the merged batch is refused, each request sends its ow
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from bisect import bisect_left, insort
 from collections.abc import Awaitable
 from typing import Final
@@ -16,9 +15,10 @@ from typing import Final
 from discovery.command import Batch, Guards, Put, Register, TxnDone, Written
 from discovery.errors import ClientError, OutcomeUnknown, Overloaded, RegistryError
 from discovery.registry import forwarded, unconfirmed
-from discovery.registry.audit import Writer
+from discovery.registry.served import ServedRegistry
 from discovery.reserved_keys import core_keys
 from discovery.store.apply.batch import target
+from discovery.system.tasks import wait_for_event
 
 BATCHES_MAX: Final = 64  # in one command
 WAIT_S_MAX: Final = 0.1  # for the client's previous command, so that a slow link does not double the latency
@@ -91,7 +91,7 @@ class _Group:
 class GroupCommit:
     """The registrations that one node has planned and not yet applied."""
 
-    def __init__(self, registry: Writer) -> None:
+    def __init__(self, registry: ServedRegistry) -> None:
         self._registry: Final = registry
         self._open: Final[dict[str, _Group]] = {}  # by actor, until the command is full or sent
         self._sent: Final[dict[str, _Group]] = {}  # by actor, the latest one until it is done
@@ -135,9 +135,7 @@ class GroupCommit:
         try:
             if actor in self._sent and forwarded.current() is None and group.merged.add(batch):
                 self._open[actor] = group
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(WAIT_S_MAX):
-                        await self._sent[actor].done.wait()
+                await wait_for_event(self._sent[actor].done, WAIT_S_MAX)
                 _discard(self._open, actor, group)
                 batch = group.merged.batch()
             self._sent[actor] = group

@@ -23,11 +23,11 @@ from discovery import limits
 from discovery.command import Delete, Revoke
 from discovery.consul import agent_membership
 from discovery.consul.plan import BatchPlan, Write, commit_keys
-from discovery.consul.writer import CatalogBackend
 from discovery.errors import ClientError, Overloaded, PreconditionFailed, RegistryError, TooLarge
 from discovery.lease.ids import new_lease_id
 from discovery.model import Change, ChangeSet, KeyRecord
 from discovery.registry.leader_loop import scan_keys
+from discovery.registry.served import ServedRegistry
 from discovery.reserved_keys import consul_names, core_keys, kv_entry
 from discovery.reserved_keys.agents import LIVENESS_CHECK, TTL_MS
 from discovery.reserved_keys.consul_records import (
@@ -57,7 +57,7 @@ Remaining = Callable[[Sequence[int]], Awaitable[dict[int, int | None]]]
 class SessionInvalidator:
     """The operations that end sessions and release their locks through one node."""
 
-    def __init__(self, registry: CatalogBackend, actor: str) -> None:
+    def __init__(self, registry: ServedRegistry, actor: str) -> None:
         self._registry = registry
         self._write: Write = lambda command: registry.write(command, actor=actor)
 

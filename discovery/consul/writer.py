@@ -13,13 +13,13 @@ import asyncio
 import contextlib
 import random
 from collections.abc import Callable
-from typing import Final, Generic, Protocol, TypeVar
+from typing import Final, Generic, TypeVar
 
 import msgspec
 
 from discovery import limits
 from discovery.access import acl
-from discovery.command import Batch, Register, TxnDone, Written, encode
+from discovery.command import Batch, Register, Written, encode
 from discovery.consul.fields import ConsulError
 from discovery.consul.group_commit import GroupCommit
 from discovery.consul.planner import CatalogPlan
@@ -32,9 +32,7 @@ from discovery.errors import (
     PreconditionFailed,
     TooLarge,
 )
-from discovery.model import Lease
-from discovery.raft.protocol.types import RaftStatus
-from discovery.registry.audit import Writer
+from discovery.registry.served import ServedRegistry
 from discovery.registry.write_locks import WriteLocks
 from discovery.reserved_keys import consul_names
 from discovery.retry.backoff import retry_delay_s
@@ -44,33 +42,6 @@ from discovery.store.failure_text import to_exception
 BACKOFF_S_MIN: Final = 0.004
 BACKOFF_S_MAX: Final = 0.5
 T = TypeVar("T")
-
-
-class CatalogBackend(Writer, Protocol):
-    """The registry below the catalog: a node's own, or the one that the API serves."""
-
-    @property
-    def store(self) -> Store:
-        """The local state."""
-
-    @property
-    def level(self) -> int:
-        """The feature level in force."""
-
-    def has_leader(self) -> bool:
-        """Return whether a leader is known."""
-
-    def status(self) -> RaftStatus:
-        """Return the members."""
-
-    async def barrier(self) -> None:
-        """Wait until the local state includes every acknowledged write."""
-
-    async def renew_lease(self, id: int) -> Lease:
-        """Renew a lease."""
-
-    async def visible(self, result: Written | TxnDone) -> tuple[bool, list[str]]:
-        """Wait until local DNS shows a write."""
 
 
 class _Draft(msgspec.Struct, Generic[T], frozen=True):
@@ -92,7 +63,7 @@ class CatalogWriter:
         revision: the revision of the first command that it committed, or 0.
     """
 
-    def __init__(self, registry: CatalogBackend, actor: str, access: acl.Access = acl.FULL) -> None:
+    def __init__(self, registry: ServedRegistry, actor: str, access: acl.Access = acl.FULL) -> None:
         self.revision = 0
         self._registry = registry
         self._actor = actor

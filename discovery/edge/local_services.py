@@ -20,12 +20,13 @@ from discovery.api.caller import AGENT, AGENT_TOKEN, HOPS
 from discovery.api.edge.upstream import HISTORY, Reply, Request, Upstream
 from discovery.api.request.context import AGENT_LOCK, CLIENT, REVISION
 from discovery.checks.allowlist import Allowlist
-from discovery.checks.runner import Backend, Runner, State
+from discovery.checks.runner import Backend, Runner
 from discovery.config.schema import Config
 from discovery.consul.active_checks import StoredChecks
 from discovery.consul.fields import ConsulError
 from discovery.edge.replica import Replica
 from discovery.errors import NotApplied
+from discovery.registry.served import ServedRegistry
 from discovery.reserved_keys.agents import FILE_CLIENT, AgentInfo
 from discovery.store import Store
 from discovery.system import shared_range
@@ -137,7 +138,7 @@ class EdgeTransport:
 
 
 def check_runner(
-    replica: State,
+    replica: ServedRegistry,
     config: Config,
     address: Callable[[], str],
     post: Callable[[str, bytes], Awaitable[object]],

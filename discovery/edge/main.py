@@ -277,7 +277,7 @@ class Edge:
         self._tasks.cancel()
         await self._frontend.finish_requests()
         self._cluster_tasks.cancel()
-        saving = (self._state_file.save(self._replica), self._host.save())
+        saving = (self._state_file.save(self._replica), self._host.saver.save())
         await asyncio.gather(*saving, self._agent_loop.renew_last(), self._checks.stop())
         await self._cluster.close()
         await self._hub.stop()

@@ -1,6 +1,6 @@
 """The edge's read-only copy of the registry.
 
-To the API and the DNS workers, it has the same interface as a node's registry. The API forwards writes to a node
+It is a :class:`discovery.registry.served.ServedRegistry`, as a node's registry is. The API forwards writes to a node
 (:mod:`discovery.api.edge`). Any write that still arrives here is rejected.
 
 A *history* is the cluster's sequence of revisions, which a bootstrap or restore starts. ``store.history`` is its id,
@@ -40,12 +40,6 @@ _KEYS_CHANGED: Final = "the setting edge_keys has changed, so this edge loads th
 READ_ONLY_MESSAGE: Final = "an edge is read-only: send the request to a node"
 
 
-class NoEvictions:
-    """Eviction statistics of an edge, which never evicts."""
-
-    evicted = 0
-
-
 class Replica:
     """The state of an edge. It streams each change to the DNS workers.
 
@@ -70,7 +64,6 @@ class Replica:
         self.samples: list[Callable[[], Iterable[Sample]]] = []
         self.fleet_samples: list[Callable[[], Iterable[Sample]]] = []
         self.conditions: list[Callable[[], Iterable[Condition]]] = [lambda: readiness.conditions(self.status())]
-        self.evictions = NoEvictions()
         self.lead = Leadership(node_id, clock)
         self.fetch_latest_revision: Callable[[], Awaitable[int]] = _no_node
         self.token_required = False

@@ -127,15 +127,11 @@ class FeedHub:
         """Close the socket and all connections. Workers keep serving their current copies."""
         if self._server is not None:
             self._server.close()
-        if self._timer is not None:
-            self._timer.cancel()
-        if self._silence_timer is not None:
-            self._silence_timer.cancel()
+        for timer in filter(None, (self._timer, self._silence_timer, self._waiter_timer)):
+            timer.cancel()
+        self._waiter_timer = None
         for connection in list(self._connections):
             connection.abort()
-        if self._waiter_timer is not None:
-            self._waiter_timer.cancel()
-            self._waiter_timer = None
         for waiter in self._waiters:
             waiter.result.cancel()
         self._waiters.clear()

@@ -22,7 +22,7 @@ from discovery.api.http import tls
 from discovery.api.http.request_guard import zone_patterns
 from discovery.api.http.server import Runner, Server
 from discovery.api.join.authority import Authority
-from discovery.api.request.backends import ReplacedStates, ServedRegistry
+from discovery.api.request.backends import ReplacedStates
 from discovery.checks.allowlist import Allowlist
 from discovery.config.addresses import advertised_host, external_host
 from discovery.config.schema import Config
@@ -36,6 +36,7 @@ from discovery.frontend.own_host import OwnHost, advertised_hosts, dns_addresses
 from discovery.model import OWN_SERVICE, Token
 from discovery.raft.protocol.status import CertificateStatus
 from discovery.registry.agent_directory import AgentDirectory
+from discovery.registry.served import ServedRegistry
 from discovery.reserved_keys.agents import AgentInfo
 from discovery.security import tokens
 from discovery.security.cert_reloader import CertReloader

@@ -13,7 +13,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import heapq
 import logging
 from collections.abc import Callable, Coroutine, Iterable, Sequence
@@ -25,7 +24,7 @@ from discovery.errors import NotApplied, RegistryError
 from discovery.lease.leadership import Consensus, Leadership
 from discovery.lease.lessor import ExpiredLease, Lessor
 from discovery.store import Store
-from discovery.system.tasks import BackgroundTasks
+from discovery.system.tasks import BackgroundTasks, wait_for_event
 
 logger: Final = logging.getLogger(__name__)
 
@@ -126,7 +125,6 @@ class Evictor:
         self._store = store
         self._brakes = BrakeTimers()
         self._unbraked: dict[int, None] = {}  # renewed leases for which Unbrake has yet to be proposed
-        self.evicted = 0
 
     def promote(self, term: int) -> None:
         """Start the loop after this node has become leader."""
@@ -194,9 +192,7 @@ class Evictor:
             wait_s = max(wait_s, RETRY_S)
 
         self._wakeup.clear()
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(max(0.0, wait_s)):
-                await self._wakeup.wait()
+        await wait_for_event(self._wakeup, max(0.0, wait_s))
 
     async def _wait_for_capacity(self) -> None:
         """Wait while too many evictions are in flight, because applying them all at once would delay heartbeats.
@@ -277,7 +273,7 @@ class Evictor:
             return  # outcome unknown: `demote` resolves the waiters when leadership ends
         if result.deleted:
             logger.info("%d lease(s) expired", result.deleted)
-            self.evicted += result.deleted
+            self._leadership.evicted += result.deleted
         if result.braked:
             logger.warning(
                 "%d lease(s) expired but are held back by the brake (see: discovery services)", len(result.braked)

@@ -89,6 +89,7 @@ class Leadership:
         ready: this node is the leader and has applied the no-op of its term. Only then does the lessor have clocks.
         lessor: the lease clocks.
         paused: lease time stands still (:mod:`discovery.lease.pause`).
+        evicted: the number of leases that this node has evicted as leader.
     """
 
     def __init__(self, node: str, clock: Callable[[], float]) -> None:
@@ -98,6 +99,7 @@ class Leadership:
         self.ready = False
         self.lessor = Lessor()
         self.paused = False
+        self.evicted = 0
         self._clock = clock
         self._lease_clock = LeaseClock(clock())
         self._term_started = float("-inf")

@@ -8,7 +8,6 @@ from discovery.agent.loop import AgentLoop
 from discovery.agent.reconciler import Reconciler
 from discovery.consul import agent_membership
 from discovery.errors import Conflict, NotApplied
-from discovery.model import ChangeSet
 from discovery.node.client_files import ClientFiles
 from discovery.registry.readiness import Problem
 from discovery.registry.service import Registry
@@ -43,7 +42,7 @@ class NodeAgent:
         self.loop = AgentLoop(self._describe, self, reconciler)
         registry.startup_problem = REGISTERING
         registry.consensus().on_request(_DATACENTER, lambda peer, payload: agent.datacenter.encode())
-        registry.waiting.catalog_listeners.append(self)
+        registry.waiting.on_replaced.append(self.loop.wake)  # register at once after a bootstrap or a restore
 
     async def finish_startup(self) -> None:
         """Wait briefly for the registration. Call this once the node is otherwise ready."""
@@ -79,12 +78,3 @@ class NodeAgent:
     async def renew(self, name: str, registration: str) -> None:
         """Renew the node's lease. Raises NotFound if it must register again."""
         await self._registry.renew_lease(agent_membership.lease_of(self._registry.store, name, registration))
-
-    # Change notifications
-
-    def applied(self, change_set: ChangeSet) -> None:
-        """Do nothing: the next heartbeat finds a lost registration."""
-
-    def replaced(self) -> None:
-        """Register at once after a bootstrap or a restore."""
-        self.loop.wake()

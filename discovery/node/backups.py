@@ -24,7 +24,6 @@ from discovery.conditions import Condition
 from discovery.config.schema import Config
 from discovery.errors import RegistryError
 from discovery.feed.frames import Sample
-from discovery.model import ChangeSet
 from discovery.node import backup_files
 from discovery.node.backup_files import File
 from discovery.registry.service import Registry
@@ -73,7 +72,7 @@ class Backups:
     async def run(self) -> None:
         """Take backups until canceled."""
         self._state = copy.copy(self._registry.store)
-        self._registry.waiting.catalog_listeners.append(self)
+        self._registry.waiting.on_replaced.append(self.replaced)
         failed_at = -RETRY_S
         while True:
             await self.flush()
@@ -173,9 +172,6 @@ class Backups:
         if isinstance(store.last_command, Switch) and self._state.history:
             self._replaced.append(self._state.snapshot())
         self._state = copy.copy(store)
-
-    def applied(self, change_set: ChangeSet) -> None:
-        """Do nothing: only a new state matters."""
 
     async def flush(self) -> None:
         """Save the replaced states that were noted. The node that ran the restore has a slightly earlier copy."""

@@ -302,7 +302,7 @@ class Node:
             await self._self_registration.leave()
         await self._frontend.finish_requests()
         self._agent_tasks.cancel()
-        await asyncio.gather(self._agent.loop.renew_last(), self._host.save())
+        await asyncio.gather(self._agent.loop.renew_last(), self._host.saver.save())
         await self._checks.stop()  # late, because other nodes take over the checks only once this one is gone
         await self._raft.stop()
         await self._registry.stop()

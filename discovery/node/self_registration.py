@@ -9,15 +9,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import ipaddress
 import logging
 import secrets
-from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final
 from urllib.parse import urlsplit
 
 from discovery.command import Deregister, Register, Written
-from discovery.config.addresses import split_address
+from discovery.config.addresses import parse_ip, split_address
 from discovery.errors import RegistryError
 from discovery.model import OWN_SERVICE, Instance, Port
 from discovery.registry.agent_directory import AgentDirectory
@@ -47,20 +45,14 @@ def own_instance(node: str, http_url: str, dns_address: str, raft_address: str, 
     """
     http = urlsplit(http_url)
     dns, raft = split_address(dns_address), split_address(raft_address)
-    address = _first_ip((dns_ip, http.hostname or "", *(parts[0] for parts in (raft, dns) if parts)))
+    hosts = (dns_ip, http.hostname or "", *(parts[0] for parts in (raft, dns) if parts))
+    address = next(filter(None, map(parse_ip, hosts)), None)
     if address is None:
         return None
     ports = [Port("http", http.port or (443 if http.scheme == "https" else 80), "tcp")]
     ports += [Port("dns", dns[1], "udp"), Port("dns", dns[1], "tcp")] if dns else []
     ports += [Port("raft", raft[1], "tcp")] if raft else []
-    return Instance(NAMESPACE, SERVICE, node, (address,), tuple(ports), hostname=node)
-
-
-def _first_ip(texts: Iterable[str]) -> str | None:
-    for text in texts:
-        with contextlib.suppress(ValueError):
-            return str(ipaddress.ip_address(text))
-    return None
+    return Instance(NAMESPACE, SERVICE, node, (str(address),), tuple(ports), hostname=node)
 
 
 class SelfRegistration:

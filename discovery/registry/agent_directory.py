@@ -5,31 +5,19 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Iterator
 from ipaddress import IPv4Network
-from typing import Final, NamedTuple, Protocol
+from typing import Final, NamedTuple
 
 import msgspec
 
 from discovery.model import ChangeSet, Instance, InstanceRecord, KeyRecord, is_label
-from discovery.registry.waiters import ChangeNotifier
+from discovery.registry.served import ServedRegistry
+from discovery.reserved_keys import core_keys
 from discovery.reserved_keys.agents import LIVENESS_CHECK, is_loopback, liveness_key
 from discovery.reserved_keys.core_keys import ALIVE, NODES
-from discovery.store import Store
 from discovery.traffic import placement, reach
 from discovery.traffic.hosts import Host, HostNetwork, Hosts
 
 _AGENT_ALIVE: Final = f"{ALIVE}/"  # a node check has an empty service
-
-
-class Source(Protocol):
-    """A node's registry or an edge's replica."""
-
-    @property
-    def store(self) -> Store:
-        """The local state."""
-
-    @property
-    def waiting(self) -> ChangeNotifier:
-        """The source of change notifications."""
 
 
 class _Node(msgspec.Struct):
@@ -49,9 +37,6 @@ class _Entry(NamedTuple):
     address: str = ""
 
 
-_decode: Final = msgspec.json.Decoder(_Node).decode
-
-
 class AgentDirectory:
     """The :class:`discovery.traffic.placement.Agents` of one node. Get it with :meth:`of`.
 
@@ -62,7 +47,7 @@ class AgentDirectory:
         hosts: the hosts of the agents, by the addresses of their callers.
     """
 
-    def __init__(self, source: Source) -> None:
+    def __init__(self, source: ServedRegistry) -> None:
         self.version = 0
         self._source: Final = source
         self._entries: Final[dict[str, _Entry]] = {}  # by name
@@ -75,7 +60,7 @@ class AgentDirectory:
         self.replaced()
 
     @classmethod
-    def of(cls, source: Source) -> AgentDirectory:
+    def of(cls, source: ServedRegistry) -> AgentDirectory:
         """Return the directory of a registry, creating it on first use."""
         listeners = source.waiting.catalog_listeners
         for listener in listeners:
@@ -218,11 +203,8 @@ def _read(name: str, value: bytes) -> _Node | None:
     """Decode a node. Return ``None`` if it is invalid or no instance can inherit from it."""
     if b'"role"' not in value and b'"locality"' not in value:  # faster than decoding every catalog node
         return None
-    try:
-        node = _decode(value)
-    except (msgspec.MsgspecError, ValueError, RecursionError):
-        return None
-    return node if node.name == name else None
+    node = core_keys.decode(value, _Node)
+    return node if node is not None and node.name == name else None
 
 
 def _host(node: _Node | None) -> Host | None:

@@ -3,22 +3,16 @@
 from __future__ import annotations
 
 import logging
-from typing import Final, Protocol
+from typing import Final
 
-from discovery.command import AuditKind, Command, Note, TxnDone, Written
+from discovery.command import AuditKind, Note
 from discovery.errors import RegistryError
+from discovery.registry.served import ServedRegistry
 
 logger: Final = logging.getLogger("discovery.audit")
 
 
-class Writer(Protocol):
-    """The part of :class:`discovery.registry.service.Registry` that replicates commands."""
-
-    async def write(self, command: Command, *, actor: str = "") -> Written | TxnDone:
-        """Apply a command through Raft."""
-
-
-async def note(registry: Writer, actor: str, kind: AuditKind, action: str, name: str, detail: str = "") -> None:
+async def note(registry: ServedRegistry, actor: str, kind: AuditKind, action: str, name: str, detail: str = "") -> None:
     """Replicate one record. Without a quorum, write it to the log instead."""
     try:
         await registry.write(Note(kind, action, name, detail), actor=actor)

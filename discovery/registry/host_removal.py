@@ -4,31 +4,17 @@ from __future__ import annotations
 
 import contextlib
 import time
-from typing import Final, Protocol
+from typing import Final
 
 from discovery import limits
 from discovery.access import host_tokens, token_lifecycle
-from discovery.command import Command, Delete, DropToken, Put, TxnDone, Written
+from discovery.command import Delete, DropToken, Put
 from discovery.errors import ClientError, Overloaded
-from discovery.raft.protocol.types import RaftStatus
+from discovery.registry.served import ServedRegistry
 from discovery.store import Store
 
 REVOKED: Final = "X-Registry-Revoked"
 """The response header of a removal that names the host's token."""
-
-
-class TokenRevoker(Protocol):
-    """The registry through which a token is revoked: a node's own, or the one that the API serves."""
-
-    @property
-    def store(self) -> Store:
-        """The local state."""
-
-    def status(self) -> RaftStatus:
-        """Return the members."""
-
-    async def write(self, command: Command, *, actor: str = "") -> Written | TxnDone:
-        """Apply a command through Raft."""
 
 
 def is_granted(store: Store, name: str) -> bool:
@@ -46,7 +32,7 @@ def has_joined(store: Store, name: str) -> bool:
     return is_granted(store, name) or is_revoked(store, name)
 
 
-async def revoke(registry: TokenRevoker, name: str, actor: str) -> None:
+async def revoke(registry: ServedRegistry, name: str, actor: str) -> None:
     """Revoke a host's token, unless there is none or a member has it. Raises ServerError."""
     if not _is_revocable(registry, name):
         return
@@ -57,19 +43,19 @@ async def revoke(registry: TokenRevoker, name: str, actor: str) -> None:
         await registry.write(DropToken(name), actor=actor)
 
 
-async def revoke_logins(registry: TokenRevoker, host: str, actor: str) -> None:
+async def revoke_logins(registry: ServedRegistry, host: str, actor: str) -> None:
     """Revoke the tokens that would last until a host's workloads log out. Raises ServerError."""
     for token in registry.store.tokens():
         if token_lifecycle.login_host(token) == host:
             await registry.write(DropToken(token.name), actor=actor)
 
 
-def _is_revocable(registry: TokenRevoker, name: str) -> bool:
+def _is_revocable(registry: ServedRegistry, name: str) -> bool:
     members = registry.status().members
     return is_granted(registry.store, name) and all(host_tokens.of_node(member.id) != name for member in members)
 
 
-async def _write_tombstone(registry: TokenRevoker, name: str, actor: str) -> None:
+async def _write_tombstone(registry: ServedRegistry, name: str, actor: str) -> None:
     await registry.write(Put(host_tokens.TOMBSTONES + name, b"%d" % (time.time_ns() // 1_000_000)), actor=actor)
     oldest_first = sorted(registry.store.keys(host_tokens.TOMBSTONES), key=lambda item: item[1].value)
     for key, _ in oldest_first[: -limits.REMOVED_HOSTS_MAX]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import time
 from bisect import bisect_left
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import chain
 from typing import Final, NamedTuple, Protocol
@@ -21,8 +22,8 @@ from discovery import __version__, conditions, limits
 from discovery.conditions import Condition
 from discovery.feed.frames import Sample
 from discovery.feed.server import FeedHub
-from discovery.lease.leadership import Leadership
 from discovery.raft.protocol.status import CertificateStatus, DiskStatus, RaftStatus
+from discovery.registry.served import ServedRegistry
 from discovery.store import Store
 
 BUCKETS_S: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
@@ -38,101 +39,34 @@ class HttpServerStats(Protocol):
 
 
 class ReadCounts(NamedTuple):
-    """Reads that are queued now, and the totals of shared and rejected reads."""
+    """The reads that are waiting for a change (including watches) or queued, and the totals of the others."""
 
+    waiting: int
     queued: int
     shared: int
     rejected: int
-
-
-class WatchStats(Protocol):
-    """Statistics of blocking queries, watches and reads."""
-
-    @property
-    def waiting_count(self) -> int:
-        """The number of requests waiting for changes, including watches."""
-
-    @property
-    def reads(self) -> ReadCounts:
-        """The numbers of queued, shared and rejected reads."""
-
-    @property
-    def watch_count(self) -> int:
-        """The number of open watches."""
-
-    @property
-    def watches_ended(self) -> Mapping[str, int]:
-        """How many watches ended, by reason."""
+    watches: int
+    watches_ended: Mapping[str, int]  # by reason
 
 
 class XdsStats(Protocol):
     """Statistics of the xDS server."""
 
     refused: int
+    ends: Counter[str]  # of streams, by reason
+    responses: Counter[str]  # by type
+    rejections: Counter[str]  # of responses, by type
 
     @property
     def connection_count(self) -> int:
         """Open connections."""
 
     @property
-    def ends(self) -> Mapping[str, int]:
-        """How many streams ended, by reason."""
-
-    @property
-    def responses(self) -> Mapping[str, int]:
-        """How many responses were sent, by type."""
-
-    @property
-    def rejections(self) -> Mapping[str, int]:
-        """How many responses clients rejected, by type."""
-
-    @property
     def stream_count(self) -> int:
         """Open streams."""
 
 
-class EvictionStats(Protocol):
-    """Statistics of the eviction loop."""
-
-    evicted: int
-
-
-class NodeStats(Protocol):
-    """The registry of a node or edge, as the source of all other statistics."""
-
-    node_id: str
-    store: Store
-    samples: list[Callable[[], Iterable[Sample]]]
-    fleet_samples: list[Callable[[], Iterable[Sample]]]
-    conditions: list[Callable[[], Iterable[Condition]]]
-
-    @property
-    def hub(self) -> FeedHub:
-        """The DNS workers."""
-
-    @property
-    def evictions(self) -> EvictionStats:
-        """Evictions made by this node as leader."""
-
-    @property
-    def lead(self) -> Leadership:
-        """The lease clocks of this node as leader."""
-
-    def staleness_ms(self) -> int:
-        """Return the milliseconds since the state was last known to be current."""
-
-    def has_leader(self) -> bool:
-        """Return whether a leader is known. This is much cheaper than :meth:`status`."""
-
-    @property
-    def level(self) -> int:
-        """The feature level in force. This is much cheaper than :meth:`status`."""
-
-    def status(self) -> RaftStatus:
-        """Return the cluster status as this node sees it."""
-
-
-def conditions_of(node: NodeStats) -> tuple[Condition, ...]:
+def conditions_of(node: ServedRegistry) -> tuple[Condition, ...]:
     """Return the current conditions of a node or an edge."""
     raised = [condition for source in node.conditions for condition in source()]
     status = node.status()
@@ -184,16 +118,16 @@ class Exposition:
 
     def __init__(
         self,
-        node: NodeStats,
+        node: ServedRegistry,
         http: HttpCounters,
         connections: HttpServerStats,
-        watches: WatchStats,
+        reads: Callable[[], ReadCounts],
         streams: XdsStats | None = None,
     ) -> None:
         self._prometheus: Final = CollectorRegistry(auto_describe=False)
         self._prometheus.register(_Collector(lambda: _node_metrics(node, connections)))
         self._prometheus.register(_Collector(lambda: _worker_metrics(node.hub)))
-        self._prometheus.register(_Collector(lambda: _http_metrics(http, connections, watches)))
+        self._prometheus.register(_Collector(lambda: _http_metrics(http, connections, reads())))
         if streams is not None:
             self._prometheus.register(_Collector(lambda: _xds_metrics(streams)))
         ProcessCollector(registry=self._prometheus)
@@ -218,7 +152,7 @@ class _Collector(Collector):
         return self._source()
 
 
-def _http_metrics(http: HttpCounters, connections: HttpServerStats, watches: WatchStats) -> Iterator[Metric]:
+def _http_metrics(http: HttpCounters, connections: HttpServerStats, reads: ReadCounts) -> Iterator[Metric]:
     """Yield the metrics of HTTP requests, connections, reads and watches."""
     requests = CounterMetricFamily(
         "discovery_http_requests", "Completed HTTP requests.", labels=("route", "method", "status")
@@ -230,13 +164,12 @@ def _http_metrics(http: HttpCounters, connections: HttpServerStats, watches: Wat
     yield _gauge("discovery_http_connections", "Open HTTP connections.", connections.connection_count)
     text = "HTTP connections closed as too slow or over a limit."
     yield _counter("discovery_http_connections_refused", text, connections.refused)
-    yield _gauge("discovery_http_followers", "Open blocking queries and watches.", watches.waiting_count)
-    reads = watches.reads
+    yield _gauge("discovery_http_followers", "Open blocking queries and watches.", reads.waiting)
     yield _gauge("discovery_http_reads_queued", "Reads waiting in the queue.", reads.queued)
     yield _counter("discovery_http_reads_shared", "Reads that shared a response.", reads.shared)
     yield _counter("discovery_http_reads_rejected", "Reads rejected under load.", reads.rejected)
-    yield _gauge("discovery_http_watches", "Open watches.", watches.watch_count)
-    yield _counters("discovery_http_watches_ended", "Watches that ended, by reason.", "reason", watches.watches_ended)
+    yield _gauge("discovery_http_watches", "Open watches.", reads.watches)
+    yield _counters("discovery_http_watches_ended", "Watches that ended, by reason.", "reason", reads.watches_ended)
 
 
 def _durations(http: HttpCounters) -> Metric:
@@ -268,7 +201,7 @@ def _by_type(counts: Mapping[str, int]) -> dict[str, int]:
     return {url.rpartition(".")[2]: count for url, count in counts.items()}
 
 
-def _node_metrics(node: NodeStats, connections: HttpServerStats) -> Iterator[Metric]:
+def _node_metrics(node: ServedRegistry, connections: HttpServerStats) -> Iterator[Metric]:
     """Yield the metrics of the registry, Raft, the disk, the certificates and the node's other components."""
     yield _gauges("discovery_build_info", "Version of the daemon.", "version", {__version__: 1})
     yield from _state_metrics(node)
@@ -287,7 +220,7 @@ def _node_metrics(node: NodeStats, connections: HttpServerStats) -> Iterator[Met
     yield from _families(({}, sample) for sample in chain(own, *(source() for source in sources)))
 
 
-def _state_metrics(node: NodeStats) -> Iterator[Metric]:
+def _state_metrics(node: ServedRegistry) -> Iterator[Metric]:
     store = node.store
     yield _gauge("discovery_registry_revision", "Revision of the state this node has applied.", store.revision)
     yield _gauge("discovery_registry_floor_revision", "Changes up to this revision were compacted.", store.floor)
@@ -321,8 +254,8 @@ def _quota_metrics(store: Store, level: int) -> Iterator[Metric]:
     yield _gauges("discovery_quota_token_usage_ratio", text, "resource", ratio)
 
 
-def _lease_metrics(node: NodeStats) -> Iterator[Metric]:
-    evicted, stalls = node.evictions.evicted, node.lead.stalls
+def _lease_metrics(node: ServedRegistry) -> Iterator[Metric]:
+    evicted, stalls = node.lead.evicted, node.lead.stalls
     yield _counter("discovery_lease_evictions", "Leases evicted by this node as leader.", evicted)
     braked = len(node.store.braked_leases())
     yield _gauge(
@@ -331,7 +264,7 @@ def _lease_metrics(node: NodeStats) -> Iterator[Metric]:
     yield _counter("discovery_lease_clock_stalls", "Process pauses that were not counted against leases.", stalls)
 
 
-def _raft_metrics(node: NodeStats, status: RaftStatus) -> Iterator[Metric]:
+def _raft_metrics(node: ServedRegistry, status: RaftStatus) -> Iterator[Metric]:
     yield _gauge("discovery_feature_level", "Feature level in force in the cluster.", status.level)
     yield _gauge("discovery_raft_term", "Raft term.", status.term)
     yield _gauge("discovery_raft_commit_index", "Highest log index known to be committed.", status.commit)
@@ -347,7 +280,7 @@ def _raft_metrics(node: NodeStats, status: RaftStatus) -> Iterator[Metric]:
     yield _gauges("discovery_feature_level_known", text, "member", {member.id: member.level or 0 for member in members})
 
 
-def _disk_metrics(node: NodeStats, disk: DiskStatus) -> Iterator[Metric]:
+def _disk_metrics(node: ServedRegistry, disk: DiskStatus) -> Iterator[Metric]:
     remedies = {condition.remedy for source in node.conditions for condition in source()}
     is_full = bool(disk.full) or conditions.SPACE_REMEDY in remedies
     yield _gauge("discovery_disk_full", "1 if the disk of the data directory is full.", is_full)

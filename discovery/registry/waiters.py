@@ -92,9 +92,11 @@ class ChangeNotifier:
     Attributes:
         listeners: notified synchronously of every revision.
         catalog_listeners: the same, but only of revisions for which :func:`affects_catalog` is true.
+        on_replaced: called after the listeners have heard that the state was replaced.
         on_close: called by :meth:`close`.
         on_snapshot: called when a node takes a snapshot. After a restart, no listener hears of the revisions in it.
         derived: the sources of further kinds of topic, by kind.
+        has_state: set once the store has a history.
         closed: set at shutdown and after a removal. Nothing waits then.
     """
 
@@ -109,9 +111,11 @@ class ChangeNotifier:
         self._floor = 0
         self.listeners: list[ChangeListener] = []
         self.catalog_listeners: list[ChangeListener] = []
+        self.on_replaced: list[Callable[[], None]] = []
         self.on_close: list[Callable[[], None]] = []
         self.on_snapshot: list[Callable[[], None]] = []
         self.derived: dict[str, DerivedTopics] = {}
+        self.has_state = asyncio.Event()
         self.closed = False
 
     def index(self, topic: Topic) -> int:
@@ -179,10 +183,14 @@ class ChangeNotifier:
 
     def replaced(self) -> None:
         """Recheck every waiter and notify the listeners after the state was replaced."""
+        if self._store().history:
+            self.has_state.set()
         self.recheck()
         self._wake_revision_waiters()
         for listener in (*self.catalog_listeners, *self.listeners):
             listener.replaced()
+        for callback in self.on_replaced:
+            callback()
 
     def recheck(self) -> None:
         """Wake waiters whose index advanced because the state was replaced or the compaction floor moved."""

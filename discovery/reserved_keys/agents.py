@@ -178,7 +178,6 @@ class StoredSettings(ClusterSettings, frozen=True):
 
 NEW_CLUSTER: Final = ClusterSettings("agent", consul_zone=True, edge_keys=False, service_addresses=True)
 _decode_settings: Final = msgspec.json.Decoder(ClusterSettings).decode
-_decode_stored: Final = msgspec.json.Decoder(StoredSettings).decode
 
 
 def read_settings(value: bytes | None) -> ClusterSettings:
@@ -198,10 +197,8 @@ def stored_settings(key: Callable[[str], KeyRecord | None]) -> ClusterSettings:
 def has_chosen_edge_keys(key: Callable[[str], KeyRecord | None]) -> bool:
     """Return whether an operator has turned on ``edge_keys``, given the function that looks up the keys of a state."""
     stored = key(SETTINGS_KEY)
-    try:
-        return stored is not None and _decode_stored(stored.value).edge_keys_chosen
-    except (msgspec.MsgspecError, ValueError, RecursionError):
-        return False
+    settings = None if stored is None else core_keys.decode(stored.value, StoredSettings)
+    return settings is not None and settings.edge_keys_chosen
 
 
 def liveness_key(name: str) -> str:

@@ -7,7 +7,6 @@ a restore skips those.
 
 from __future__ import annotations
 
-import contextlib
 import zlib
 from collections.abc import Collection, Sequence
 from ipaddress import IPv4Network
@@ -18,6 +17,7 @@ from msgspec.structs import replace
 
 from discovery import limits
 from discovery.errors import Conflict
+from discovery.reserved_keys import core_keys
 from discovery.traffic.projects import GroupAddress, Opening
 
 KEY: Final = "consul/overlay"
@@ -96,14 +96,9 @@ class OverlayHosts(msgspec.Struct, frozen=True):
     openings: tuple[Opening, ...] = ()
 
 
-_decode: Final = msgspec.json.Decoder(Table).decode
-
-
 def read(value: bytes) -> Table:
     """Decode the table. An invalid value gives an empty one, in which the hosts claim their blocks again."""
-    with contextlib.suppress(msgspec.MsgspecError, ValueError, RecursionError):
-        return _decode(value)
-    return Table()
+    return core_keys.decode(value, Table) or Table()
 
 
 def is_private(text: str) -> bool:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import threading
 import time
@@ -15,6 +14,7 @@ import msgspec
 from discovery.security.renewal_scheduler import Renewer
 from discovery.security.server_tls import Credentials, InvalidCertificate, TlsFiles, format_time, load
 from discovery.system.file_changes import POLL_INTERVAL_S, ChangeDetector, Versions, versions
+from discovery.system.tasks import wait_for_event
 
 logger: Final = logging.getLogger(__name__)
 WARNING_INTERVAL_S: Final = 24 * 3600.0
@@ -49,7 +49,7 @@ class CertReloader:
         self._changes = ChangeDetector(self._versions())
         self._warned_at = 0.0
         self._loading = threading.Lock()  # so that an earlier reading cannot replace a later one
-        self._reload_requested: asyncio.Event | None = None
+        self._reload_requested = asyncio.Event()
         self.reload()
 
     @property
@@ -98,19 +98,15 @@ class CertReloader:
 
     async def run(self) -> None:
         """Poll forever. File access runs in a thread, so that a hung disk cannot block the event loop."""
-        self._reload_requested = asyncio.Event()
+        self._reload_requested.clear()  # the files have just been read
         while True:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(POLL_INTERVAL_S):
-                    await self._reload_requested.wait()
-            requested = self._reload_requested.is_set()
+            requested = await wait_for_event(self._reload_requested, POLL_INTERVAL_S)
             self._reload_requested.clear()
             await asyncio.to_thread(self.reload if requested else self.poll)
 
     def request_reload(self) -> None:
         """Make :meth:`run` reload the files now, as on SIGHUP."""
-        if self._reload_requested is not None:
-            self._reload_requested.set()
+        self._reload_requested.set()
 
     def _warn_about_validity(self) -> None:
         now = self._clock()

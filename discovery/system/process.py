@@ -37,11 +37,8 @@ def check_kernel(release: str = "") -> None:
     release = release or os.uname().release
     numbers = re.match(r"(\d+)\.(\d+)", release)
     if numbers and (int(numbers[1]), int(numbers[2])) < KERNEL_MIN:
-        raise ConfigError(f"discovery serve needs Linux {_dotted(KERNEL_MIN)} or newer; this kernel is {release}")
-
-
-def _dotted(version: tuple[int, ...]) -> str:
-    return ".".join(map(str, version))
+        major, minor = KERNEL_MIN
+        raise ConfigError(f"discovery serve needs Linux {major}.{minor} or newer; this kernel is {release}")
 
 
 def die_with_parent(parent: int, number: signal.Signals = signal.SIGKILL) -> None:

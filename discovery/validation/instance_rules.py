@@ -23,14 +23,22 @@ _SYNC = re.compile(f"{sites.NAME.pattern}/{sites.NAME.pattern}")
 
 def instance(spec: Instance) -> list[FieldError]:
     """Validate a complete instance. Errors use the field names of the API."""
-    lists = hosts(spec.addresses) + ports(spec.ports)
-    lists += (
-        stored_tags(spec.tags) if spec.mirror else tags(spec.tags, limits.CONSUL_TAGS_MAX, limits.CONSUL_TAG_CHARS_MAX)
-    )
-    lists += meta(spec.meta) + node(spec.node)
-    lists += (host(spec.host) if spec.host else []) + (locality(spec.locality) if spec.locality else [])
-    lists += mirror(spec.mirror) if spec.mirror else []
-    return identity(spec) + lists + networks(spec.networks) + (checks(spec.checks) if spec.checks else [])
+    errors = identity(spec) + hosts(spec.addresses) + ports(spec.ports)
+    if spec.mirror:
+        errors += stored_tags(spec.tags)
+    else:
+        errors += tags(spec.tags, limits.CONSUL_TAGS_MAX, limits.CONSUL_TAG_CHARS_MAX)
+    errors += meta(spec.meta) + node(spec.node)
+    if spec.host:
+        errors += host(spec.host)
+    if spec.locality:
+        errors += locality(spec.locality)
+    if spec.mirror:
+        errors += mirror(spec.mirror)
+    errors += networks(spec.networks)
+    if spec.checks:
+        errors += checks(spec.checks)
+    return errors
 
 
 def identity(spec: Instance, level: int = LEVEL) -> list[FieldError]:

@@ -68,7 +68,10 @@ def name(text: str, field: str, level: int = LEVEL) -> list[FieldError]:
     """Validate a namespace, a service name or an instance's hostname. Below feature level 9 it must be a label."""
     if level < NAMES:
         return label(text, field)
-    return [] if is_name(text) else [field_error(field, UNDERSCORE_RULE if text.startswith("_") else NAME_RULE, text)]
+    if is_name(text):
+        return []
+    rule = UNDERSCORE_RULE if text.startswith("_") else NAME_RULE
+    return [field_error(field, rule, text)]
 
 
 def label(text: str, field: str) -> list[FieldError]:

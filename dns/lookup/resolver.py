@@ -9,11 +9,11 @@ Nothing is cached, so nothing can become stale.
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Sequence
 from functools import reduce
 from itertools import islice
 from operator import attrgetter
-from typing import Any, Final, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -40,10 +40,8 @@ from discovery.model import (
     DEFAULTS_SERVICE,
     Instance,
     InstanceRecord,
-    KeyRecord,
     Mirror,
     Service,
-    ServiceRecord,
     host_name,
 )
 from discovery.naming import sites, static_records
@@ -54,56 +52,10 @@ from discovery.traffic import marks
 from discovery.traffic.hosts import AddressState, Balancer, Hosts
 from discovery.traffic.networks import Networks
 
+if TYPE_CHECKING:  # a DNS worker must not load the store
+    from discovery.store import Store
+
 _UNSUPPORTED_TYPES: Final = frozenset({codes.OPT, codes.TSIG, codes.IXFR, codes.AXFR})
-
-
-class Source(Protocol):
-    """The data that the resolver reads. ``discovery.store.Store`` implements it."""
-
-    @property
-    def serial(self) -> int:
-        """The zone's SOA serial."""
-
-    @property
-    def aliases(self) -> AliasIndex:
-        """The aliases of all services."""
-
-    @property
-    def stale_sites(self) -> Collection[str]:
-        """The sites that their sync cannot reach."""
-
-    def all_sites(self) -> Sequence[str]:
-        """Return the sites that have a mirror of any namespace."""
-
-    def sites(self, namespace: str) -> Sequence[str]:
-        """Return the sites that have a mirror of a local namespace."""
-
-    def service_sites(self, namespace: str, service: str) -> Sequence[str]:
-        """Return the sites that have mirrored instances of a service."""
-
-    def instances(self, namespace: str, service: str) -> Mapping[str, InstanceRecord]:
-        """Return the service's instances by ID."""
-
-    def service(self, namespace: str, service: str) -> ServiceRecord | None:
-        """Return the service's settings."""
-
-    def services(self, namespace: str) -> Sequence[str]:
-        """Return the names of the namespace's services."""
-
-    def key(self, key: str) -> KeyRecord | None:
-        """Return the record of a key."""
-
-    def keys(self, prefix: str) -> Sequence[tuple[str, KeyRecord]]:
-        """Return the public keys that start with ``prefix``."""
-
-    def instances_at(self, address: str, /) -> Iterable[InstanceRecord]:
-        """Return at least the instances that have an address."""
-
-    def all_instances(self) -> Iterator[InstanceRecord]:
-        """Iterate over all instances."""
-
-    def all_services(self) -> Iterator[ServiceRecord]:
-        """Iterate over the settings of all services that have any."""
 
 
 class _AllowedAliases:
@@ -136,7 +88,7 @@ class _AllowedAliases:
 class _StoreMirrors:
     """The :class:`discovery.dns.zone.mirrors.Mirrors` of a source."""
 
-    def __init__(self, origin: Origin, source: Source) -> None:
+    def __init__(self, origin: Origin, source: Store) -> None:
         self._origin = origin
         self._source = source
         self.stale = source.stale_sites
@@ -164,7 +116,7 @@ class _StoreMirrors:
 class _StoreOffers(NamedTuple):
     """The :class:`discovery.dns.zone.service_addresses.Offers` of a source. They never wait."""
 
-    source: Source
+    source: Store
     balancer: Balancer
     state: AddressState
     roster: Callable[[str, str], ServiceRoster]
@@ -184,12 +136,12 @@ class _StoreOffers(NamedTuple):
         return any(record is not None and not record.obstacle for record in records)
 
 
-def _is_published(source: Source, spec: Instance) -> bool:
+def _is_published(source: Store, spec: Instance) -> bool:
     settings = source.service(spec.namespace, spec.service)
     return is_published(spec, None if settings is None else settings.spec)
 
 
-def _has_site_sync_or_failover(source: Source) -> bool:
+def _has_site_sync_or_failover(source: Store) -> bool:
     return any(consul_keys.marks_site(key) for key, _ in source.keys(sync_keys.SITE_ROOT)) or any(
         record.spec.policy is not None and record.spec.policy.failover for record in source.all_services()
     )
@@ -218,7 +170,7 @@ class StoreCatalog:
     def __init__(
         self,
         origin: Origin,
-        source: Source,
+        source: Store,
         network: str | None = None,
         has_policies: bool = True,
         client: bytes = b"",
@@ -389,8 +341,7 @@ class StoreCatalog:
 
     def has_namespace(self, namespace: bytes) -> bool:
         """Return whether any name exists below ``<namespace>.svc``."""
-        names = self._source.services(_decode_label(namespace))
-        return any(self.find(namespace, service.encode()) for service in names)
+        return any(self._services(namespace))
 
     def types(self, namespace: bytes) -> Iterable[ServiceType]:
         """Return the DNS-SD service types in a namespace."""
@@ -469,7 +420,7 @@ class Resolver:
         self,
         zone: str,
         settings: DnsSettings,
-        source: Callable[[], Source | None],
+        source: Callable[[], Store | None],
         stale: Callable[[], bool],
         static: StaticRecords = static_records.NONE,
         hosts: Hosts | None = None,
@@ -518,7 +469,7 @@ class Resolver:
             return None
         return None if found is None or _parse_type(type) in found.static else found.service
 
-    def query(self, name: str, type: str, client: str = "", source: Source | None = None) -> dict[str, Any]:
+    def query(self, name: str, type: str, client: str = "", source: Store | None = None) -> dict[str, Any]:
         """Return the response as ``{"rcode", "answers": [{"name", "type", "ttl", "data"}], "stale", "ttl_max"}``.
 
         It also has ``zone`` if a local zone contains the name, and ``source`` if an alias or a static record matches.

@@ -18,7 +18,7 @@ import functools
 import heapq
 import ipaddress
 from collections.abc import Callable, Iterable
-from typing import Final, cast, get_args
+from typing import TYPE_CHECKING, Final, cast, get_args
 
 import dnslib
 import msgspec
@@ -28,13 +28,17 @@ from discovery import limits
 from discovery.command import Deregister, Register
 from discovery.dns.lookup import consul, free_names
 from discovery.dns.lookup.answer import resolve
-from discovery.dns.lookup.resolver import Source, StoreCatalog
+from discovery.dns.lookup.resolver import StoreCatalog
 from discovery.dns.protocol import codes, name, presentation
 from discovery.dns.protocol.name import Kind, Labels, ParsedName
 from discovery.dns.zone.instance import packed
 from discovery.dns.zone.origin import Origin
 from discovery.model import OWN_SERVICE, Instance, InstanceRecord, Port, Protocol, host_name, is_host_name
 from discovery.naming import sites
+
+if TYPE_CHECKING:  # a DNS worker must not load the store
+    from discovery.store import Store
+
 
 SERVICE_INSTANCE_ID: Final = "dns"
 _ADDRESS_SIZES: Final = {codes.A: 4, codes.AAAA: 16}
@@ -157,7 +161,7 @@ def _read_record(buffer: _BoundedBuffer) -> Record:
 Command = Register | Deregister
 
 
-def plan(request: Request, origin: Origin, source: Source, has_checks: Callable[[Instance], bool]) -> Command:
+def plan(request: Request, origin: Origin, source: Store, has_checks: Callable[[Instance], bool]) -> Command:
     """Return the command that applies an update to ``source``. It is conditional on the instance's revision.
 
     Args:
@@ -175,7 +179,7 @@ def plan(request: Request, origin: Origin, source: Source, has_checks: Callable[
     return _command(_target_instance(request.updates, origin), request.updates, source, has_checks)
 
 
-def dependencies(request: Request, origin: Origin, source: Source) -> tuple[_InstanceKey, ...]:
+def dependencies(request: Request, origin: Origin, source: Store) -> tuple[_InstanceKey, ...]:
     """Return the other instances that the update's prerequisites depend on.
 
     The caller makes the command conditional on them, so that a concurrent change cannot invalidate a prerequisite. Each
@@ -219,7 +223,7 @@ def _dependency(prerequisite: Record, origin: Origin, oldest: Callable[[str, str
     return namespace, service, ""
 
 
-def _oldest_instances(source: Source, namespace: str, service: str) -> list[Instance]:
+def _oldest_instances(source: Store, namespace: str, service: str) -> list[Instance]:
     """Return up to ``_OLDEST_MAX`` ready instances of a service, least recently changed first."""
     ready = (record for record in source.instances(namespace, service).values() if record.spec.status == "ready")
     specs = [record.spec for record in heapq.nsmallest(_OLDEST_MAX, ready, key=lambda record: record.mod_revision)]
@@ -243,7 +247,7 @@ def _provides(spec: Instance, parsed: ParsedName, rtype: int) -> bool:
 
 
 def _command(
-    key: _InstanceKey, updates: tuple[Record, ...], source: Source, has_checks: Callable[[Instance], bool]
+    key: _InstanceKey, updates: tuple[Record, ...], source: Store, has_checks: Callable[[Instance], bool]
 ) -> Command:
     record = source.instances(key[0], key[1]).get(key[2])
     if record is not None and (record.lease or has_checks(record.spec) or host_name(record.spec) is not None):
@@ -411,7 +415,7 @@ def _check_no_orphan_port(spec: Instance, updates: Iterable[Record]) -> None:
         raise UpdateRefused("it adds a port to an instance without an address; add an A or AAAA record too")
 
 
-def _check_conflicts(key: _InstanceKey, updates: Iterable[Record], source: Source) -> None:
+def _check_conflicts(key: _InstanceKey, updates: Iterable[Record], source: Store) -> None:
     """Reject an update that could not take effect.
 
     Examples are deleting another instance's records, or writing to the name of a virtual service.

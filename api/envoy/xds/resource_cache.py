@@ -26,11 +26,11 @@ from discovery.api.envoy.xds.host_names import Service
 from discovery.api.envoy.xds.messages import EncodedResource
 from discovery.api.envoy.xds.routes import Destination, RouteTable, grpc_cluster_name, has_grpc_port
 from discovery.api.http import read_budget
-from discovery.api.request.backends import ServedRegistry
 from discovery.api.request.pagination import in_slices
 from discovery.errors import Overloaded
 from discovery.model import DEFAULTS_SERVICE, OWN_SERVICE, ChangeSet, InstanceRecord
 from discovery.naming import sites
+from discovery.registry.served import ServedRegistry
 from discovery.reserved_keys.sync_keys import stale_site
 from discovery.store import Store
 from discovery.traffic import selection

@@ -27,10 +27,10 @@ from discovery.api.envoy.xds.messages import CLUSTER, ENDPOINTS, LISTENER, ROUTE
 from discovery.api.envoy.xds.resource_cache import ResourceCache
 from discovery.api.envoy.xds.stream import Stream
 from discovery.api.http import listeners
-from discovery.api.request.backends import ServedRegistry
 from discovery.errors import Forbidden, Overloaded, RegistryError, Unauthorized
 from discovery.mappings import add_counts
 from discovery.registry.agent_directory import AgentDirectory
+from discovery.registry.served import ServedRegistry
 from discovery.system import resources
 from discovery.traffic.selection import Position
 
@@ -93,9 +93,9 @@ class Server:
         self.input_bytes = self.unread_bytes = 0
         self.refused = 0
         self._refusal_logged_at = float("-inf")
-        self.ends: Final[Counter[str]] = Counter()
-        self.responses: Final[Counter[str]] = Counter()
-        self.rejections: Final[Counter[str]] = Counter()
+        self.ends = Counter[str]()
+        self.responses = Counter[str]()
+        self.rejections = Counter[str]()
         self._registry: Final = registry
         self._authorizer: Final = authorizer
         self._connections: Final[dict[str, dict[Connection, None]]] = {}

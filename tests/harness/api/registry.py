@@ -42,8 +42,7 @@ class MemoryRegistry:
         self.samples: list[Any] = []
         self.fleet_samples: list[Any] = []
         self.conditions: list[Any] = []
-        self.evictions = SimpleNamespace(evicted=0)
-        self.lead = SimpleNamespace(ready=True, term=1, stalls=0)
+        self.lead = SimpleNamespace(ready=True, term=1, stalls=0, evicted=0)
         samples = {0: (Sample("dns_queries_total", (), 5),)}
         self.hub = SimpleNamespace(
             killed=0,

@@ -74,7 +74,7 @@ async def test_container_that_changed_after_the_last_save_is_served(registry, tm
         await move(tracker, registry, at_save)
         saved = tables_of(registry.store)
         await move(tracker, registry, at_crash)
-        await agent.host.save()
+        await agent.host.saver.save()
         agent.cut()
     committed = tables_of(registry.store)
     registry.store._tables = saved

@@ -225,7 +225,7 @@ async def test_waiting_read_of_an_edge_token_ends_with_its_permission(site):
     await site.set(edge_keys=True)
     path = f"/api/v1/kv/hush?index={site.registry.store.revision}&wait=60s"
     waiting = asyncio.create_task(site.send("shared", "GET", path))
-    await until(lambda: site.client.server.app.waiting_count)
+    await until(lambda: site.client.server.app.reads.waiting)
     await site.set(edge_keys=False)
     await site.send("admin", "PUT", "/api/v1/kv/hush", b"hush")
     assert (await waiting).status == 401

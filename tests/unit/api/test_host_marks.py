@@ -38,7 +38,7 @@ async def mark_host(agent, host):
 
 
 async def close_port(agent):
-    agent.host.set_port_findings({OWN: "port"})
+    agent.host.publisher.set_port_findings({OWN: "port"})
     revision = agent.registry.store.instance(*OWN).mod_revision
     await agent.registry.write(MarkPorts("n1", (PortState(*OWN, revision, True),)))
 
@@ -69,11 +69,11 @@ async def test_own_ports_count_at_once_during_a_cut(agent):
     await until(lambda: not agent.host.view.edition)
     agent.cut()
 
-    agent.host.set_port_findings({})
+    agent.host.publisher.set_port_findings({})
     assert not agent.host.view.store.suspects
     assert agent.overrides == {"web": "ready"}
 
-    agent.host.set_port_findings({OWN: "port"})
+    agent.host.publisher.set_port_findings({OWN: "port"})
     assert agent.host.view.store.suspects == {OWN}
 
 
@@ -87,7 +87,7 @@ async def test_stale_agent_keeps_its_stored_marks_until_it_has_seen_its_ports(ag
     await until(lambda: FAR not in view.store.suspects)
     assert view.store.suspects == {OWN}
 
-    agent.host.set_port_findings({})
+    agent.host.publisher.set_port_findings({})
     assert not view.store.suspects
 
 

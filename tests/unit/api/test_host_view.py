@@ -197,7 +197,7 @@ async def test_python_cache_follows_the_view_of_a_stale_agent(agent: Agent) -> N
 
 async def test_agent_with_a_new_id_names_the_former_one(agent: Agent, tmp_path: Path, caplog: Any) -> None:
     await agent.put(REGISTER, CONSUL)
-    await agent.host.save()
+    await agent.host.saver.save()
 
     RecordFile(tmp_path, "other", "boot").open_record(agent.host.proofs, agent.registry.store, 0)
 
@@ -383,7 +383,7 @@ async def test_restart_does_not_revive_a_declared_instance(
     agent.cut()
     await agent.put(path, body)
     await agent.run_for(silent_s)
-    await agent.host.save()
+    await agent.host.saver.save()
 
     restarted = Agent(agent.registry, tmp_path)
 

@@ -168,7 +168,7 @@ async def test_edge_saves_a_drain_as_soon_as_it_sees_it(agent: Agent, tmp_path: 
     edge = Host(RecordFile(folder, "n1", "boot"), agent.registry, lambda _: None, lambda: "", lambda: agent.now)
     await agent_membership.register(agent.registry, edge.identify(agent.info), "n1")
     edge.regain_contact(agent.now)
-    saver = asyncio.create_task(edge.save_regularly())
+    saver = asyncio.create_task(edge.saver.run(edge.request_vouchers))
     assert await agent.put(f"{DB}/status", {"status": "draining"}) == 200
     await until(lambda: b"draining" in (folder / FILE).read_bytes())
     saver.cancel()
@@ -274,7 +274,7 @@ async def test_check_that_ran_out_during_a_cut_stays_critical_in_the_next(agent:
 
 async def test_check_that_ran_out_during_a_cut_stays_critical_after_a_restart(agent: Agent, tmp_path: Path) -> None:
     await run_out_during_a_cut(agent)
-    await agent.host.save()
+    await agent.host.saver.save()
     assert Agent(agent.registry, tmp_path).overrides == {"web": "not_ready"}
 
 
@@ -563,7 +563,7 @@ async def test_restart_during_a_cut_does_not_bring_a_stopped_instance_back(
     agent: Agent, tmp_path: Path, boot: str
 ) -> None:
     lease = f"{await register_lease(agent):016x}"
-    await agent.host.save()
+    await agent.host.saver.save()
     agent.cut()
     assert (await agent.client.request("DELETE", f"{DB}?lease={lease}")).status == 504
 
@@ -588,7 +588,7 @@ async def test_status_from_a_cut_does_not_outlast_a_restart(agent: Agent, tmp_pa
     lease = f"{await register_lease(agent):016x}"
     agent.cut()
     await agent.put(f"{DB}/status?keep_drain=true&lease={lease}", {"status": "not_ready"})
-    await agent.host.save()
+    await agent.host.saver.save()
 
     restarted = Agent(agent.registry, tmp_path)
 
@@ -766,7 +766,7 @@ async def register_container(agent: Agent) -> int:
 
 async def test_container_is_hidden_after_a_boot_until_its_lease_is_renewed(agent: Agent, tmp_path: Path) -> None:
     lease = await register_container(agent)
-    await agent.host.save()
+    await agent.host.saver.save()
     assert Agent(agent.registry, tmp_path).overrides == {}
 
     assert Agent(agent.registry, tmp_path, "next boot").overrides == {"db": None}
@@ -778,7 +778,7 @@ async def test_container_is_hidden_after_a_boot_until_its_lease_is_renewed(agent
 
 
 async def test_container_that_only_the_log_has_is_hidden_after_a_boot(agent: Agent, tmp_path: Path) -> None:
-    await agent.host.save()
+    await agent.host.saver.save()
     booted = Agent(agent.registry, tmp_path, "next boot")
 
     await register_container(agent)
@@ -892,7 +892,7 @@ async def test_registration_that_a_lagging_store_lacks_does_not_revive_a_contain
 
 async def test_container_that_renews_elsewhere_returns_after_a_long_stop(agent: Agent, tmp_path: Path) -> None:
     await register_container(agent)
-    await agent.host.save()
+    await agent.host.saver.save()
     os.utime(tmp_path / FILE, (0, 0))
 
     restarted = Agent(agent.registry, tmp_path)

@@ -218,7 +218,7 @@ async def test_woken_blocking_queries_stay_within_the_budget(
     readers = await connect(client, 30)
     for number, reader in enumerate(readers):
         reader.send(f"{path.format(number)}&index=1")
-    await until(lambda: client.server.app.waiting_count == 30)
+    await until(lambda: client.server.app.reads.waiting == 30)
     with calls_per_iteration(function) as calls:
         add_instances(registry, 1)
         assert {status for status, _ in await responses(readers)} == {200}
@@ -368,7 +368,7 @@ async def test_blocking_queries_are_not_shared_across_tokens(
     readers = await connect(client, 2)
     for reader, header in zip(readers, headers, strict=True):
         reader.send(f"{path}?index={registry.store.revision}", header)
-    await until(lambda: client.server.app.waiting_count == 2)
+    await until(lambda: client.server.app.reads.waiting == 2)
     add_instances(registry, 2)
     assert [b"web" in body for _, body in await responses(readers)] == [True, False]
 
@@ -460,7 +460,7 @@ async def test_client_that_disconnects_while_queued_does_not_start_blocking(clie
         reader.writer.transport.abort()
         await until(lambda: not client.server.connection_count)
     assert (await client.request("GET", "/v1/event/list")).status == 200  # runs after it in the same lane
-    assert client.server.app.waiting_count == 0
+    assert client.server.app.reads.waiting == 0
 
 
 @pytest.mark.parametrize("path", ["/v1/catalog/nodes", "/v1/health/state/any?node-meta=a:b"])
@@ -508,7 +508,7 @@ async def test_large_shared_response_reaches_every_reader(
     readers = await connect(client, 12)
     for reader in readers:
         reader.send(f"{LARGE}&index=4")
-    await until(lambda: client.server.app.waiting_count == 12)
+    await until(lambda: client.server.app.reads.waiting == 12)
     await registry.write(Put("new", b""))
     [(status, body)] = set(await responses(readers))
     assert (status, len(json.loads(body)["items"])) == (200, 5)

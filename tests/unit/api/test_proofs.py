@@ -187,7 +187,7 @@ async def acknowledge_ahead_of_the_store(agent):
     agent.registry.stale_ms = 1_000
     token = headers["Authorization"].removeprefix("Bearer ")
     await client_requests.registered(agent.host, [Name.of_instance("default", "db", "db")], token, agent.now)
-    await agent.host.save()
+    await agent.host.saver.save()
     return headers
 
 
@@ -210,7 +210,7 @@ async def test_voucher_leaves_the_disk_once_a_current_store_lacks_its_entry(agen
 
     agent.heal()
     await agent.run_for(1)
-    await agent.host.save()
+    await agent.host.saver.save()
 
     assert '"app.' not in (tmp_path / FILE).read_text()
 

@@ -28,7 +28,7 @@ async def start_queries(registry, client, paths):
     await client.request("PUT", "/v1/kv/a", b"1")
     blocking = f"&index={registry.store.revision}&wait=20s"
     queries = [asyncio.ensure_future(client.request("GET", path + blocking)) for path in paths]
-    await until(lambda: client.server.app.waiting_count == len(paths))
+    await until(lambda: client.server.app.reads.waiting == len(paths))
     return queries
 
 
@@ -42,7 +42,7 @@ async def test_consistent_queries_fail_and_others_keep_waiting(registry, client)
     for path, response in zip(PATHS, await asyncio.gather(*queries), strict=True):
         assert response.status == (500 if path.startswith("/v1/") else 503), path
         assert b"lost contact with a quorum" in response.body, path
-    assert client.server.app.waiting_count == 1
+    assert client.server.app.reads.waiting == 1
     stale.cancel()
 
 

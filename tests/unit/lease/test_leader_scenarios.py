@@ -141,7 +141,7 @@ def test_short_lease_expires_on_time_while_the_leader_waits_for_a_long_one(node)
         node.wait(0.06)
         assert ids(node) == {"long"}
         assert node.store.events()[-1].last_heartbeat_ms == registered_ms
-        assert node.registry.evictions.evicted == count
+        assert node.registry.lead.evicted == count
 
 
 def test_new_leader_grants_the_full_ttl_and_knows_no_last_heartbeat(node):

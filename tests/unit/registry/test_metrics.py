@@ -9,7 +9,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from discovery.feed.frames import Sample
 from discovery.raft.protocol.types import CertificateStatus, DiskStatus
-from discovery.registry.metrics import BUCKETS_S, Exposition, HttpCounters
+from discovery.registry.metrics import BUCKETS_S, Exposition, HttpCounters, ReadCounts
 from discovery.store import Totals
 from discovery.store.apply.quotas import Usage
 
@@ -48,21 +48,16 @@ def scrape(
         ),
         staleness_ms=lambda: 1_500,
         status=lambda: status,
-        evictions=SimpleNamespace(evicted=6),
         fleet_samples=[],
         samples=[lambda: [Sample("checks_tried_total", (("type", "tcp"),), 8)]],
         conditions=[],
-        lead=SimpleNamespace(stalls=4),
+        lead=SimpleNamespace(stalls=4, evicted=6),
         hub=SimpleNamespace(killed=1, stats=lambda: {0: WORKER, 1: WORKER[:1]}, children=[("dns-0", 4, 0.8)]),
         **overrides,
     )
-    reads = SimpleNamespace(queued=1, shared=2, rejected=3)
-    watches = SimpleNamespace(reads=reads, waiting_count=4, watch_count=3, watches_ended={"slow_reader": 2})
-    text = (
-        Exposition(registry, http, SimpleNamespace(connection_count=5, refused=2, certificate=lambda: served), watches)
-        .text()
-        .decode()
-    )
+    reads = ReadCounts(waiting=4, queued=1, shared=2, rejected=3, watches=3, watches_ended={"slow_reader": 2})
+    connections = SimpleNamespace(connection_count=5, refused=2, certificate=lambda: served)
+    text = Exposition(registry, http, connections, lambda: reads).text().decode()
     return {family.name: family.samples for family in text_string_to_metric_families(text)}
 
 

@@ -143,7 +143,7 @@ async def test_run_reloads_periodically_and_on_request(authority, monkeypatch):
     reloader.request_reload()  # harmless before run(): the files have just been read
     monkeypatch.setattr(cert_reloader, "POLL_INTERVAL_S", 1000.0)
     task = asyncio.create_task(reloader.run())
-    await until(lambda: reloader._reload_requested is not None)
+    await asyncio.sleep(0)
     authority.install(files, authority.issue("n1", days=20))
     reloader.request_reload()
     await until(lambda: reloader.current is not first)

@@ -92,7 +92,7 @@ async def test_allocation_and_release_reach_cached_and_blocking_reads(client, re
     await client.request("PUT", WEB, {})
     before = await client.request("GET", WEB)
     blocked = asyncio.create_task(client.request("GET", f"{WEB}?index={before.headers['X-Registry-Index']}&wait=5m"))
-    await until(lambda: client.server.app.waiting_count == 1)
+    await until(lambda: client.server.app.reads.waiting == 1)
 
     allocate(registry)
     allocated = await asyncio.wait_for(blocked, 20)

@@ -102,7 +102,7 @@ async def test_watch_outlives_rotation_and_extension_but_not_its_secret(closed, 
         assert [(await closed.post(f"/web/{action}", ttl="2d")).status for action in ("extend", "rotate")] == [200, 200]
         closed.client.server.app.authorizer.recheck(access)
         await closed.post("/web/retire", overlap=0)
-        await until(lambda: not closed.client.server.app.watch_count)
+        await until(lambda: not closed.client.server.app.reads.watches)
 
 
 @pytest.mark.parametrize("fields", [{}, {"secret": IMPORTED}])

@@ -258,7 +258,7 @@ async def test_blocking_query_never_gets_the_response_of_another_token(closed: A
     waiting = [
         asyncio.create_task(closed.request("GET", path, headers=auth_headers)) for auth_headers in (operator, reader)
     ]
-    await until(lambda: closed.server.app.waiting_count >= len(waiting))
+    await until(lambda: closed.server.app.reads.waiting >= len(waiting))
     await closed.request("PUT", "/api/v1/namespaces/a/services/web/instances/x", {"address": "10.0.0.1"}, operator)
     assert [len((await task).json["instances"]) for task in waiting] == [1, 0]
 
@@ -311,7 +311,7 @@ async def test_revoked_token_ends_watches_and_blocking_queries(closed: Any, monk
         waiting = asyncio.create_task(
             closed.request("GET", f"/api/v1/instances?index={index}&wait=20s", headers=reader)
         )
-        await until(lambda: closed.server.app.waiting_count >= 3)
+        await until(lambda: closed.server.app.reads.waiting >= 3)
         await closed.request("DELETE", "/api/v1/tokens/reader", headers=operator)
         assert (await watch.until("end"))[-1]["reason"] == "token"
         await closed.request("PUT", "/api/v1/namespaces/a/services/web/instances/x", {"address": "10.0.0.1"}, operator)

@@ -105,7 +105,7 @@ def test_nearest_path(path: str, pattern: str | None) -> None:
 
 
 def test_allow_includes_head_with_get_and_always_options() -> None:
-    endpoint = Endpoint(None, "plain", permission="open")
+    endpoint = Endpoint(None, permission="open")
     assert Route("x", "/x", {"GET": endpoint, "PUT": endpoint}).allow == "GET, HEAD, OPTIONS, PUT"
     assert Route("x", "/x", {"POST": endpoint}).allow == "OPTIONS, POST"
 
