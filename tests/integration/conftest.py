@@ -18,14 +18,17 @@ OVERFLOWING = """[...document.querySelectorAll("html, dialog[open], body > heade
 
 @pytest.fixture(scope="module")
 def window() -> Iterator[Any]:
-    """A browser context of Debian's Chromium. Playwright's own would need a download.
+    """A browser context of Debian's headless Chromium. Playwright's own would need a download.
 
-    Opening a window costs more than most tests, so they share one. Emulating a GPU would be expensive too.
+    Opening a window costs more than most tests, so they share one. Emulating a GPU would be expensive too, and so would
+    the animation of a lease, which never ends.
     """
-    program, options = require_tool("chromium", "chromium"), ["--disable-gpu", "--disable-software-rasterizer"]
+    program = require_tool("chromium-headless-shell", "chromium-headless-shell")
+    options = ["--disable-gpu", "--disable-software-rasterizer"]
     with require_package("playwright.sync_api").sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=program, args=options)
-        context = browser.new_context(viewport={"width": 1280, "height": 800}, ignore_https_errors=True)
+        viewport = {"width": 1280, "height": 800}
+        context = browser.new_context(viewport=viewport, ignore_https_errors=True, reduced_motion="reduce")
         context.set_default_timeout(WAIT_MS)
         context.new_page()  # keeps the window open between tests
         yield context

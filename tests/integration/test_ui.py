@@ -83,7 +83,8 @@ def page(blank_page: Any, node: Node) -> Any:
 
 @pytest.fixture
 def large_page(blank_page: Any, large_node: Node) -> Any:
-    """The web UI with 10,000 instances."""
+    """The web UI with 10,000 instances. Its tests measure speed, so it has its animations."""
+    blank_page.emulate_media(reduced_motion="no-preference")
     blank_page.goto(f"{large_node.url}/")
     blank_page.locator("#summary", has_text="All 10,").wait_for()
     return blank_page
