@@ -165,7 +165,15 @@ def _about_calls(facts: Facts, blocked: dict[str, list[Json]]) -> Iterator[Findi
             yield Finding("warning", "service_address_unreachable", message, remedy)
     if not ready and facts.instances_complete and not facts.failover_site:
         message = "Calls to it are refused, because it reaches no ready instance."
-        yield Finding("warning", "service_address_refuses", message, "Start an instance, or make one ready.")
+        remedy = "Start an instance, or make one ready."
+        last = next(iter(instances.removals(facts)), None)
+        if last is not None and last["kind"] == "expired" and not facts.instances:
+            message = (
+                f"Its last instance, {last['id']}, expired at {last['time']}. Calls to it are refused, or will be "
+                "within minutes if that container still runs."
+            )
+            remedy = "Run `discovery status` on that instance's host before you start another. A unit may be down."
+        yield Finding("warning", "service_address_refuses", message, remedy)
 
 
 def _about_silent_peers(facts: Facts) -> Iterator[Finding]:

@@ -93,6 +93,7 @@ def test_systemd_runs_a_node_and_an_edge_as_the_service_user(tmp_path: Path) -> 
         eventually(lambda: "https://127.0.0.1:8500" in systemd.run("cat", "/etc/discovery/managed/ca.cluster.json"))
         assert "CERTIFICATE" in systemd.run("setpriv", "--reuid=65534", "cat", "/etc/discovery/ca.pem")
         systemd.run(*init)
+        assert "systemctl stop discovery" in systemd.run(*init[:-1])
         assert systemd.show("MainPID") == pid
 
         # Replace the unit by an edge's, and let it follow a detached node.

@@ -468,7 +468,7 @@ def setup_engine(replace: bool, yes: bool, config_dir: Path | None) -> None:
     with running(layout) as progress:
         preflight.require_root("the engine's setting")
         daemon = _responding_daemon(layout)  # otherwise containers would be left without a name server
-        containers.require_engines(daemon.config.containers.engines)
+        containers.require_engines(daemon.config.containers.engines, daemon.is_edge)
         progress.label = "configuring the engine"
         for text in engine_setting.apply(daemon, may_replace=replace, is_confirmed=yes):
             progress.stop()
@@ -664,13 +664,15 @@ def _document(daemon: LocalDaemon, profile_file: Path) -> dict[str, object]:
 
 
 def _summary(daemon: LocalDaemon, profile_file: Path) -> str:
+    from discovery.cli.setup import runners
+
     config = daemon.config
     rows: list[tuple[str, object]] = [
         ("api", daemon.url if daemon.is_edge else config.http.advertise),
         ("dns", ", ".join(config.dns.listen)),
         ("config", daemon.layout.config),
         ("profile", profile_file),
-        *daemon.runner.instructions(),
+        *runners.installed(daemon.layout, daemon.is_edge).instructions(),  # a repeated command may omit --systemd
     ]
     text = f"{config.id} is ready as {'an edge' if daemon.is_edge else 'a voting node'}\n{output.fields(rows)}"
     if profile.find() != profile_file:

@@ -30,10 +30,17 @@ PODMAN_ALIVE_FILE: Final = Path("/run/libpod/alive")  # the first command after 
 RETRY_WAIT_S: Final = 10.0
 LOOKUPS_MAX: Final = 5
 LIST_TIMEOUT_S: Final = 5.0
+_REPEAT_SETUP: Final = "repeat its `init` or `join` command with --container-network"
 _UNTRACKED: Final = Condition(
     "tracker",
     "runs containers with the label discovery.service, but does not register them",
-    "repeat its `init` or `join` command with --container-network; a restore does not bring that option back",
+    _REPEAT_SETUP,
+    "advice",
+)
+_NO_NAME_SERVER: Final = Condition(
+    "container_dns",
+    "has the container network, but serves no DNS on port 53, so its containers cannot resolve names through it",
+    _REPEAT_SETUP,
     "advice",
 )
 _UNIX: Final = "unix://"
@@ -89,11 +96,10 @@ def find(urls: Sequence[str], systemd: bool) -> list[str]:
     return engines
 
 
-def require_engines(engines: Sequence[str]) -> None:
+def require_engines(engines: Sequence[str], is_edge: bool) -> None:
     """Raise SetupError if a host has none."""
     if not engines:
-        remedy = "repeat its `init` or `join` command with --container-network"
-        raise SetupError("this host does not register containers", remedy)
+        raise SetupError("this host does not register containers", CONTAINERS_HINT if is_edge else _REPEAT_SETUP)
 
 
 def sockets_of(engines: Sequence[str]) -> list[Path]:
@@ -217,6 +223,8 @@ def advice(
 
 def _advice_about_engines(config: Config, address: str) -> Iterator[Condition]:
     server = name_servers.own(config, address)
+    if config.containers.overlay and not server:
+        yield _NO_NAME_SERVER
     flaws: list[tuple[str, resolvers.Flaw]] = []
     for url in config.containers.engines:
         if not url.startswith(_UNIX):  # the files of a remote engine are on its own host

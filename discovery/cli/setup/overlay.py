@@ -143,7 +143,7 @@ def approve(
     current = load(daemon.layout.config, {}, {}).containers  # it has what the user has already confirmed
     environment = current.environment if wanted.environment is None else wanted.environment
     all_engines = tuple(dict.fromkeys([*current.engines, *engines]))
-    containers.require_engines(all_engines)
+    containers.require_engines(all_engines, daemon.is_edge)
     with daemon.client() as client:
         cluster = _read_overlay(client)
         if wanted.range and cluster.range and wanted.range != cluster.range:

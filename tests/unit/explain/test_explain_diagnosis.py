@@ -300,6 +300,19 @@ def test_label_error_of_another_container_is_replaced_by_a_pointer_to_the_log():
     assert missing.remedy.startswith("If it is a container")
 
 
+def test_expiry_behind_a_service_address_is_named_before_another_instance_is_advised():
+    expiry = {"id": "db-1", "kind": "expired", "revision": 5, "time": "12:00", "detail": ""}
+    answer = {"name": f"{WEB}.", "type": "A", "ttl": 1, "data": "10.210.255.1"}
+    facts = facts_of(events=[expiry])
+    facts.service |= {"address": answer["data"], "address_obstacle": None, "service_address": True}
+    facts.responses["A"] |= {"rcode": "NOERROR", "answers": [answer]}
+
+    explanation = diagnose(facts)
+
+    assert "db-1, expired" in explanation.verdict
+    assert "discovery status" in explanation.findings[0].remedy
+
+
 def test_rejection_of_another_container_is_not_given_as_the_cause():
     condition = {"name": "registration", "what": "refuses db-1", "remedy": "correct it", "kind": "problem"}
 

@@ -231,3 +231,12 @@ async def test_overlay_that_is_added_later_asks_for_dockers_mark(layout, engine)
     assert "bridge-accept-fwmark" in await printed()
     [what] = await asyncio.to_thread(advice, layout)
     assert what.startswith("runs Docker 29.1.0 with nftables, which drops the overlay's calls")
+
+
+async def test_status_reports_a_host_with_the_network_that_serves_its_containers_no_dns(layout, engine):
+    overlay.configure(layout, overlay.OverlayOptions("10.210.0.0/16"))
+    layout.config.write_text(toml_edit.put(layout.config.read_text(), "dns", "listen", ["127.0.0.1:8600"]))
+
+    [what] = await asyncio.to_thread(advice, layout)
+
+    assert "serves no DNS on port 53" in what
