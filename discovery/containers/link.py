@@ -46,13 +46,13 @@ class Link:
     """One side. It outlasts its connections."""
 
     def __init__(self) -> None:
-        self._handlers: dict[type, Callable[[Any], None]] = {}
+        self._handlers: dict[type, Callable[[Any], object]] = {}
         self._unhandled: dict[type, Any] = {}  # the latest of each kind that had no handler yet
         self._latest: dict[type, msgspec.Struct] = {}
         self._due: set[type] = set()
         self._woken = asyncio.Event()
 
-    def on(self, kind: type[T], handler: Callable[[T], None]) -> None:
+    def on(self, kind: type[T], handler: Callable[[T], object]) -> None:
         """Call a function whenever the other side sends a record of this kind, even an unchanged one."""
         self._handlers[kind] = handler
         if kind in self._unhandled:

@@ -159,8 +159,9 @@ class Tracker:
             jobs += [partial(self._report, self._daemon), partial(self._hangs.run, self._daemon.link.send)]
 
         async with self._client, contextlib.AsyncExitStack() as stack:
-            for part in (*self._watchers, self._tasks):
-                stack.callback(part.close)
+            for watcher in self._watchers:
+                stack.callback(watcher.close)
+            stack.callback(self._tasks.close)
             if self._settings.listen:
                 await self._listen(self._settings.listen, stack)
             async with asyncio.TaskGroup() as group:
