@@ -79,8 +79,7 @@ class AsyncClient(base.BaseClient):
         strong: bool = False,
     ) -> list[Instance]:
         """Return this site's instances that have the status (any if ``None``), the tags and the metadata."""
-        namespace = base.chosen_namespace(namespace, self.namespace)
-        operation = self._operations.service(namespace, base.valid_name("service", service), strong)
+        operation = self._operations.service(*self._service(service, namespace), strong)
         state = await self._requests.run(operation)
         return base.matching(state.instances, status, tags, meta)
 
@@ -94,11 +93,9 @@ class AsyncClient(base.BaseClient):
         exclude: Instance | Iterable[Instance] = (),
     ) -> Instance:
         """Choose a ready instance by the service's policy, priority and weight. Raises :class:`NoInstances`."""
-        name = base.valid_name("service", service)
         tags = tag_set(tags)
         keys = excluded(exclude)
-        namespace = base.chosen_namespace(namespace, self.namespace)
-        operation = self._operations.service_with_failover(namespace, name, tags, meta, exclude=keys)
+        operation = self._operations.service_with_failover(*self._service(service, namespace), tags, meta, exclude=keys)
         return base.pick(await self._requests.run(operation), tags, meta, keys)
 
     async def select(
@@ -111,10 +108,8 @@ class AsyncClient(base.BaseClient):
         strong: bool = False,
     ) -> Selection:
         """Return the groups that :meth:`pick` chooses from, and the effect of each rule of the policy."""
-        name = base.valid_name("service", service)
         tags = tag_set(tags)
-        namespace = base.chosen_namespace(namespace, self.namespace)
-        operation = self._operations.service_with_failover(namespace, name, tags, meta, strong)
+        operation = self._operations.service_with_failover(*self._service(service, namespace), tags, meta, strong)
         state = await self._requests.run(operation)
         return state.select(tags, meta)
 
@@ -131,8 +126,7 @@ class AsyncClient(base.BaseClient):
         Args:
             on_change: called with the ready instances, at first and whenever they change. It cannot be async.
         """
-        namespace = base.chosen_namespace(namespace, self.namespace)
-        return AsyncInstanceCache(self, namespace, base.valid_name("service", service), wait, on_change)
+        return AsyncInstanceCache(self, *self._service(service, namespace), wait, on_change)
 
     def mount(self, session: object, services: str | Iterable[str] = (), *, zone: str | None = None) -> None:
         """Make an ``AsyncClient`` of httpx or httpx2 call services, like :meth:`discovery.client.Client.mount`."""

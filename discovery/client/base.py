@@ -328,6 +328,10 @@ class BaseClient:
     def _setup(self) -> None:
         """Create the state of a subclass."""
 
+    def _service(self, name: str, namespace: str | None) -> Service:
+        """Return the service that a call names. Raises :class:`InvalidArgument`."""
+        return Service(chosen_namespace(namespace, self.namespace), valid_name("service", name))
+
     def _log_out(self) -> None:
         """Revoke the tokens of a login, with blocking I/O."""
         with http.Client(self._servers, self._token, tls_context=self._tls_context) as transport:

@@ -103,8 +103,7 @@ class Client(base.BaseClient, _Closing):
         strong: bool = False,
     ) -> list[Instance]:
         """Return this site's instances that have the status (any if ``None``), the tags and the metadata."""
-        namespace = base.chosen_namespace(namespace, self.namespace)
-        operation = self._operations.service(namespace, base.valid_name("service", service), strong)
+        operation = self._operations.service(*self._service(service, namespace), strong)
         return base.matching(self._run(operation).instances, status, tags, meta)
 
     def pick(
@@ -117,11 +116,9 @@ class Client(base.BaseClient, _Closing):
         exclude: Instance | Iterable[Instance] = (),
     ) -> Instance:
         """Choose a ready instance by the service's policy, priority and weight. Raises :class:`NoInstances`."""
-        name = base.valid_name("service", service)
         tags = tag_set(tags)
         keys = excluded(exclude)
-        namespace = base.chosen_namespace(namespace, self.namespace)
-        operation = self._operations.service_with_failover(namespace, name, tags, meta, exclude=keys)
+        operation = self._operations.service_with_failover(*self._service(service, namespace), tags, meta, exclude=keys)
         return base.pick(self._run(operation), tags, meta, keys)
 
     def select(
@@ -134,10 +131,8 @@ class Client(base.BaseClient, _Closing):
         strong: bool = False,
     ) -> Selection:
         """Return the groups that :meth:`pick` chooses from, and the effect of each rule of the policy."""
-        name = base.valid_name("service", service)
         tags = tag_set(tags)
-        namespace = base.chosen_namespace(namespace, self.namespace)
-        operation = self._operations.service_with_failover(namespace, name, tags, meta, strong)
+        operation = self._operations.service_with_failover(*self._service(service, namespace), tags, meta, strong)
         return self._run(operation).select(tags, meta)
 
     def watch(
@@ -153,8 +148,7 @@ class Client(base.BaseClient, _Closing):
         Args:
             on_change: called in a background thread with the ready instances, at first and whenever they change.
         """
-        namespace = base.chosen_namespace(namespace, self.namespace)
-        return InstanceCache(self, namespace, base.valid_name("service", service), wait, on_change)
+        return InstanceCache(self, *self._service(service, namespace), wait, on_change)
 
     def mount(self, session: object, services: str | Iterable[str] = (), *, zone: str | None = None) -> None:
         """Make a session send URLs such as ``http://orders/`` to the instances of those services.

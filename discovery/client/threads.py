@@ -19,6 +19,7 @@ import threading
 import time
 import weakref
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from typing import Any, Final
 
 logger: Final = logging.getLogger("discovery.client")
@@ -66,6 +67,7 @@ class NativeEvent:
             self._signals.get()
 
 
+@dataclass(eq=False)
 class Thread:
     """A daemon thread that reports its failure.
 
@@ -74,26 +76,19 @@ class Thread:
         then: called last, also after a failure.
     """
 
-    def __init__(
-        self,
-        name: str,
-        run: Callable[[], object],
-        on_failure: Callable[[str], object] = lambda _: None,
-        then: Callable[[], object] = lambda: None,
-    ) -> None:
-        self.has_ended = False
-        self._name = name
-        self._run = run
-        self._on_failure = on_failure
-        self._then = then
-        self._pid = os.getpid()
-        self._ident: int | None = None
-        self._standard: threading.Thread | None = None
+    name: str
+    run: Callable[[], object]
+    on_failure: Callable[[str], object] = lambda _: None
+    then: Callable[[], object] = lambda: None
+    has_ended: bool = False
+    _pid: int = field(default_factory=os.getpid)
+    _ident: int | None = None
+    _standard: threading.Thread | None = None
 
     def start(self, *, native: bool) -> None:
         """Start the thread. Under gevent, it is a greenlet unless it is ``native``."""
         if not under_gevent():
-            self._standard = threading.Thread(target=self._work, name=self._name, daemon=True)
+            self._standard = threading.Thread(target=self._work, name=self.name, daemon=True)
             self._standard.start()
             return
         gevent = importlib.import_module("gevent")
@@ -120,18 +115,18 @@ class Thread:
         try:
             if self._run_and_report():
                 clean_up()  # first, because `then` and `has_ended` may let the interpreter exit
-                self._then()
+                self.then()
         finally:
             self.has_ended = True
 
     def _run_and_report(self) -> bool:
         """Return false if this is the copy in a forked child, which has ended it."""
         try:
-            self._run()
+            self.run()
         except BaseException as error:
             if self._pid != os.getpid():
                 return False
-            report_failure(self._name, error, self._on_failure)
+            report_failure(self.name, error, self.on_failure)
         return True
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import http.client
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Final
 
 from discovery.client.http import FAILOVER_STATUSES, Client, Response, Unreachable
@@ -43,7 +43,6 @@ class Watch:
         since: the revision to resume after, or ``None`` to start with the current state.
         on_batch: receives each complete batch as pairs of raw line and parsed object. Messages of the kinds ``synced``
             and ``progress`` are included.
-        sleep: waits for a number of seconds.
         follows_view: also deliver the changes that only the client's host knows. Each new stream repeats them.
     """
 
@@ -53,7 +52,6 @@ class Watch:
         query: Mapping[str, object],
         since: int | None,
         on_batch: BatchHandler,
-        sleep: Callable[[float], object] = time.sleep,
         *,
         follows_view: bool = False,
     ) -> None:
@@ -61,13 +59,7 @@ class Watch:
         self._cursor = WatchCursor(query, since, self._deliver)
         self._client = client
         self._on_batch = on_batch
-        self._sleep = sleep
         self._received = False
-
-    @property
-    def since(self) -> int | None:
-        """The revision of the last complete batch."""
-        return self._cursor.since
 
     def run(self) -> None:
         """Watch until an exception is raised.
@@ -88,7 +80,7 @@ class Watch:
                 if not ever_connected:
                     raise
                 failures += 1
-                self._sleep(retry_delay_s(failures, RETRY_S_MAX))
+                time.sleep(retry_delay_s(failures, RETRY_S_MAX))
 
     def _attempt(self) -> None:
         """Read a stream from the first server that delivers a batch. Raises like :meth:`run`."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Any
 
 from discovery.client.protocol import API, with_query
@@ -18,6 +19,7 @@ def is_progress(batch: Batch) -> bool:
     return bool(message["kind"] == "progress")
 
 
+@dataclass
 class WatchCursor:
     """A parser that delivers each complete *batch*, which is all changes of one revision, and tracks where to resume.
 
@@ -28,25 +30,18 @@ class WatchCursor:
         since: the revision of the last complete batch.
     """
 
-    def __init__(
-        self,
-        query: Mapping[str, object],
-        since: int | None,
-        on_batch: BatchHandler,
-        decode: Callable[[bytes], Any] = json.loads,
-    ) -> None:
-        self.since = since
-        self._decode = decode
-        self._query = dict(query)
-        self._on_batch = on_batch
-        self._history: str | None = None
-        self._stream_history: str | None = None
-        self._batch: list[tuple[bytes, Mapping[str, Any]]] = []
+    query: Mapping[str, object]
+    since: int | None
+    on_batch: BatchHandler
+    decode: Callable[[bytes], Any] = json.loads
+    _history: str | None = None
+    _stream_history: str | None = None
+    _batch: list[tuple[bytes, Mapping[str, Any]]] = field(default_factory=list)
 
     @property
     def path(self) -> str:
         """The path of the request that resumes the watch."""
-        return with_query(f"{API}watch", {**self._query, "since": self.since, "history": self._history})
+        return with_query(f"{API}watch", {**self.query, "since": self.since, "history": self._history})
 
     def start(self, history: str | None) -> None:
         """Start a new stream, and discard an incomplete batch of the previous one."""
@@ -57,7 +52,7 @@ class WatchCursor:
         """Process a line and return whether the stream continues."""
         if not line.endswith(b"\n"):
             return False
-        message = self._decode(line)
+        message = self.decode(line)
         if message["kind"] == "end":
             return False
         self._batch.append((line, message))
@@ -66,5 +61,5 @@ class WatchCursor:
             self._batch = []
             self.since = message["revision"]
             self._history = self._stream_history
-            self._on_batch(batch)
+            self.on_batch(batch)
         return True

@@ -10,7 +10,7 @@ import signal
 import tempfile
 import time
 from collections.abc import AsyncIterator
-from typing import Any, Final
+from typing import Final
 
 from discovery.drill.call_workload import CALL_TIMEOUT_S, CalledService, call
 from discovery.drill.cluster import ClusterError
@@ -97,8 +97,7 @@ async def container_death(context: DrillContext) -> None:
 
 async def _live_agents(context: DrillContext) -> dict[str, str]:
     """Return the address of each live node and edge."""
-    _, body = await context.target.request("GET", "/api/v1/agents")
-    agents: Any = body.get("agents", ())
+    agents = await context.target.agents()
     return {agent["name"]: str(agent["address"]) for agent in agents if agent["status"] == "alive"}
 
 

@@ -14,7 +14,7 @@ import secrets
 import time
 from collections.abc import AsyncIterator, Collection, Mapping
 from dataclasses import replace
-from typing import Any, Final
+from typing import Final
 
 from discovery.drill import provider
 from discovery.drill.cluster import NO_HOST, ClusterError, TargetCluster
@@ -68,10 +68,8 @@ async def _balancing_host(target: TargetCluster) -> Mapping[str, str] | None:
     _, settings = await target.request("GET", "/api/v1/settings")
     if not settings.get("service_addresses"):
         return None
-    _, body = await target.request("GET", "/api/v1/agents")
-    agents: Any = body.get("agents", ())
     own = {address.ip for address in netlink.addresses()}
-    for agent in agents:
+    for agent in await target.agents():
         if agent["address"] in own and (agent.get("network") or {}).get("has_service_addresses"):
             return {"name": agent["name"], "address": agent["address"]}
     return None

@@ -116,6 +116,11 @@ class TargetCluster:
             raise ClusterError(f"{method} {path} failed with status {status}: {response.get('detail')}")
         return response
 
+    async def agents(self) -> Any:
+        """Return the list of the nodes and edges. Raises :class:`ClusterError`."""
+        _, body = await self.request("GET", "/api/v1/agents")
+        return body.get("agents", ())
+
     async def cluster_view(self, node: str, timeouts: aiohttp.ClientTimeout = POLL_TIMEOUT) -> Any | None:
         """Return a node's response to ``GET /api/v1/cluster``, or ``None`` if the request fails."""
         try:
@@ -243,6 +248,14 @@ async def discover_cluster(http: aiohttp.ClientSession, servers: Sequence[str], 
     raise ClusterError("no server responded: " + "; ".join(reasons))
 
 
+def planned_address(key: str, text: str) -> tuple[str, int]:
+    """Split the value of a key in the plan into host and port. Raises :class:`ClusterError`."""
+    address = split_address(text)
+    if address is None:
+        raise ClusterError(f"{key} must be HOST:PORT, not {text}")
+    return address
+
+
 def _node_address(member: Mapping[str, Any], instance: Mapping[str, Any] | None, plan: FaultPlan) -> NodeAddress:
     """Return a member's addresses from the plan, or else from the member list and its own catalog entry."""
     node = member["id"]
@@ -251,10 +264,7 @@ def _node_address(member: Mapping[str, Any], instance: Mapping[str, Any] | None,
     if not url:
         raise ClusterError(f"the HTTP address of {node} is unknown: set nodes.{node}.http in the --config file")
     if configured and configured.dns:
-        dns = split_address(configured.dns)
-        if dns is None:
-            raise ClusterError(f"nodes.{node}.dns must be HOST:PORT, not {configured.dns}")
-        return NodeAddress(node, url.rstrip("/"), dns)
+        return NodeAddress(node, url.rstrip("/"), planned_address(f"nodes.{node}.dns", configured.dns))
     if instance is None:  # a node removes its entry when it stops
         raise ClusterError(
             f"the cluster is not healthy: {node} at {url} is not in the catalog. "

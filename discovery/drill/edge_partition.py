@@ -14,8 +14,7 @@ from typing import Any, Final
 
 import aiohttp
 
-from discovery.config.addresses import split_address
-from discovery.drill.cluster import POLL_TIMEOUT, READ_TIMEOUT, ClusterError, RequestDenied
+from discovery.drill.cluster import POLL_TIMEOUT, READ_TIMEOUT, ClusterError, RequestDenied, planned_address
 from discovery.drill.context import POLL_INTERVAL_S, RECOVERY_TIMEOUT_S, DrillContext
 from discovery.drill.expiry_workload import exempt_from_brake
 from discovery.drill.faults import CommandInjector, InjectionError
@@ -65,12 +64,10 @@ class _Agent:
         except (aiohttp.ClientError, OSError, ValueError) as failure:
             raise ClusterError(f"{method} {self.url}{path}: {str(failure) or type(failure).__name__}") from failure
 
-    async def attempt(
-        self, method: str, path: str, body: object = None, timeouts: aiohttp.ClientTimeout = POLL_TIMEOUT
-    ) -> bool:
+    async def attempt(self, method: str, path: str, timeouts: aiohttp.ClientTimeout = POLL_TIMEOUT) -> bool:
         """Send a request, and return whether it succeeded."""
         try:
-            await self.call(method, path, body, timeouts)
+            await self.call(method, path, timeouts=timeouts)
         except ClusterError:
             return False
         return True
@@ -99,9 +96,7 @@ class _EdgePartition:
         self._node = _Agent(target.http, target.urls[0])
         self._service_path = f"/api/v1/namespaces/{NAMESPACE}/services/{name}"
         self._dns_name = f"{name}.{NAMESPACE}.svc.{target.zone}"
-        dns = split_address(edge.dns)
-        if dns is None:
-            raise ClusterError(f"edge.dns must be HOST:PORT, not {edge.dns}")
+        dns = planned_address("edge.dns", edge.dns)
         self._dns = {"the edge": dns} | {node: address.dns for node, address in target.nodes.items()}
         self._probes = {at: DnsProbe(*dns, [self._dns_name], QUERIES_PER_SECOND) for at, dns in self._dns.items()}
         self._seen = EdgeObservations("the edge", LIVE, DYING)
@@ -192,14 +187,13 @@ class _EdgePartition:
     async def _hold_partition(self) -> None:
         """Wait until the edge has failed as an agent, let two more instances die, and wait for the lock to move."""
         context = self._context
-        seen = self._seen
-        timeout_s = AGENT_TTL_S + self._context.scale.confirm_s
+        timeout_s = AGENT_TTL_S + context.scale.confirm_s
 
         async def failed() -> bool:
             return await self._agent_status() == "failed"
 
         def lock_moved() -> bool:
-            return seen.rival_started is not None
+            return self._seen.rival_started is not None
 
         if not await poll(failed, timeout_s):
             raise InjectionError(
@@ -216,8 +210,7 @@ class _EdgePartition:
         await asyncio.sleep(NOTICE_S)
 
     async def _agent_status(self) -> str:
-        _, body = await self._context.target.request("GET", "/api/v1/agents")
-        agents: Any = body.get("agents", ())
+        agents = await self._context.target.agents()
         return next((a["status"] for a in agents if (a["name"], a["role"]) == (self._edge_name, "edge")), "")
 
     async def _wait_for(self, condition: Callable[[], bool], timeout_s: float, failure: str) -> None:

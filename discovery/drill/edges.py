@@ -6,8 +6,7 @@ import asyncio
 import contextlib
 from typing import Any, Final
 
-from discovery.config.addresses import split_address
-from discovery.drill.cluster import API_ERRORS, READ_TIMEOUT, ClusterError, TargetCluster
+from discovery.drill.cluster import API_ERRORS, READ_TIMEOUT, ClusterError, TargetCluster, planned_address
 from discovery.drill.plan import FaultPlan
 from discovery.system import dns_probe
 from discovery.traffic.name_servers import NameServer
@@ -22,7 +21,7 @@ async def find_edges(target: TargetCluster, plan: FaultPlan) -> None:
     with contextlib.suppress(*API_ERRORS):  # not every server lists agents
         listed = (await target.get(target.urls[0], "/api/v1/agents", READ_TIMEOUT))["agents"]
         agents = [agent for agent in listed if agent["role"] == "edge" and agent["status"] == "alive"]
-    configured = [_name_server(name, address) for name, address in plan.edges.items()]
+    configured = [NameServer(name, *planned_address(f"edges.{name}", text)) for name, text in plan.edges.items()]
     published = sorted(dns_probe.name_servers(agents), key=lambda server: not server.is_local)
     failures = await asyncio.to_thread(dns_probe.failures, configured + published, TIMEOUT_S)
 
@@ -36,10 +35,3 @@ async def find_edges(target: TargetCluster, plan: FaultPlan) -> None:
         edges[server.host] = server.ip, server.port
     target.edges = edges
     target.unqueried_edges = [agent["name"] for agent in agents if agent["name"] not in edges]
-
-
-def _name_server(name: str, address: str) -> NameServer:
-    parts = split_address(address)
-    if parts is None:
-        raise ClusterError(f"edges.{name} must be HOST:PORT, not {address}")
-    return NameServer(name, *parts)

@@ -18,7 +18,7 @@ import aiohttp
 from discovery.drill.cluster import PAGE_SIZE, ClusterError, RequestDenied, TargetCluster
 from discovery.drill.dns_client import AnswerCount, DnsClient, dns_client
 from discovery.drill.report.evaluation import Removal
-from discovery.drill.workload import REGISTER_TIMEOUT
+from discovery.drill.workload import REGISTER_TIMEOUT, running
 from discovery.model import DEFAULTS_SERVICE
 
 INSTANCES_PER_SERVICE: Final = 20  # as many addresses as fit in 512 bytes
@@ -86,15 +86,12 @@ class ExpiringGroup:
                 await asyncio.sleep(self.ttl_s / 3)
                 await self._heartbeat(session, list(registered))
 
-        keep_alive_task = asyncio.create_task(keep_alive())
         try:
-            async with asyncio.TaskGroup() as tasks:
+            async with running(keep_alive()), asyncio.TaskGroup() as tasks:
                 for _ in range(min(CONCURRENT_REGISTRATIONS_MAX, self.count)):
                     tasks.create_task(register_pending())
         except ExceptionGroup as errors:
             raise errors.exceptions[0] from None
-        finally:
-            keep_alive_task.cancel()
 
     async def detect_max_answers(self, nodes: Mapping[str, tuple[str, int]]) -> None:
         """Set :attr:`max_answers` by querying each node (id → DNS address) while all instances are registered."""

@@ -47,15 +47,14 @@ class Process:
 class ProcessTable:
     """A reader for ``/proc``. Tests pass another directory as ``root``."""
 
-    def __init__(self, root: Path = Path("/proc"), user: int | None = None) -> None:
+    def __init__(self, root: Path = Path("/proc")) -> None:
         self._root = root
-        self._user = os.getuid() if user is None else user
 
     def find(self, pid: int) -> Process | None:
         """Return a process if it is running and belongs to the current user."""
         directory = self._root / str(pid)
         try:
-            if directory.stat().st_uid != self._user:
+            if directory.stat().st_uid != os.getuid():
                 return None
             fields = (directory / "stat").read_text().rpartition(")")[2].split()
             arguments = (directory / "cmdline").read_bytes().decode(errors="replace").rstrip("\0").split("\0")

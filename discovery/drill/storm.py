@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import os
 import sys
 from collections.abc import AsyncIterator, Sequence
@@ -92,10 +93,8 @@ class LargeService:
 
     async def _keep_changing(self) -> None:
         """Change one instance regularly. That renews the lease and makes the nodes rebuild their responses."""
-        weight = 1
-        while True:
+        for weight in itertools.cycle((2, 1)):
             await asyncio.sleep(CHANGE_INTERVAL_S)
-            weight = 2 if weight == 1 else 1
             with contextlib.suppress(ClusterError):  # the drill's writers measure failed writes
                 await self._register(0, weight)
 

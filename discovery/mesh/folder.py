@@ -99,12 +99,11 @@ class Folder:
             folder.mkdir(0o700, parents=True, exist_ok=True)
             _require_own(folder, folder.stat())
         self._descriptor: Final = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY)
-        try:
+        with contextlib.ExitStack() as stack:
+            stack.callback(os.close, self._descriptor)
             self._lock()
             self.saved = self._load(str(service))
-        except BaseException:
-            self.close()
-            raise
+            self.close: Final = stack.pop_all().close  # releases the lock
 
     def _lock(self) -> None:
         try:
@@ -122,10 +121,6 @@ class Folder:
         if saved.service != service:
             raise SidecarError(f"{self.path} has the identity of {saved.service}: remove it, or {_REMEDY}")
         return saved
-
-    def close(self) -> None:
-        """Release the lock."""
-        os.close(self._descriptor)
 
     def short_path(self, name: str) -> str:
         """Return a path to a file that fits into the address of a Unix socket. It is valid only in this process."""

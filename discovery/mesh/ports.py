@@ -28,13 +28,10 @@ class Ports:
 
     def __init__(self, plan: PortPlan, previous: Mapping[str, int]) -> None:
         self.any_address: Final = "::" if socket.has_dualstack_ipv6() else "0.0.0.0"  # noqa: S104
-        self._claims: list[socket.socket] = []
         self.inbound: Final[dict[str, int]] = {}
-        try:
+        with contextlib.ExitStack() as self._claims:
             self._reserve_all(plan, previous)
-        except BaseException:
-            self.close()
-            raise
+            self.close: Final = self._claims.pop_all().close  # lets other sidecars choose these ports
 
     def _reserve_all(self, plan: PortPlan, previous: Mapping[str, int]) -> None:
         for local, upstream in plan.upstreams.items():
@@ -63,14 +60,9 @@ class Ports:
                 claim.close()
                 problem = f"port {number}: {str(error.strerror).partition(' (')[0].lower()}"
             else:
-                self._claims.append(claim)
+                self._claims.enter_context(claim)
                 return number
         raise SidecarError(f"cannot listen on {problem}; choose a free port with {option}=N")
-
-    def close(self) -> None:
-        """Release the reservations, so that other sidecars can choose these ports."""
-        for claim in self._claims:
-            claim.close()
 
 
 def exposed(port: int) -> list[str]:

@@ -35,14 +35,8 @@ _DAY_S: Final = 24 * 3600
 _days_option = functools.partial(options.number, "--days", help="Validity period in days")
 
 
-_dir_option = click.option(
-    "--dir",
-    "directory",
-    type=UserPath(path_type=Path, file_okay=False),
-    default=DEFAULT_DIRECTORY,
-    show_default=True,
-    metavar="DIR",
-    help="Directory of the CA and the certificates",
+_dir_option = options.directory(
+    "--dir", "directory", default=DEFAULT_DIRECTORY, show_default=True, help="Directory of the CA and the certificates"
 )
 _node_options = options.combined(
     click.argument("node"),
@@ -170,9 +164,9 @@ def show(files: tuple[Path, ...], as_json: bool) -> None:
 @certs.command()
 @click.argument("node")
 @_dir_option
-@click.option("--cert", type=UserPath(path_type=Path), metavar="FILE", help="Certificate  [default: DIR/NODE.pem]")
-@click.option("--key", type=UserPath(path_type=Path), metavar="FILE", help="Private key  [default: DIR/NODE-key.pem]")
-@click.option("--ca", type=UserPath(path_type=Path), metavar="FILE", help="CA bundle  [default: DIR/ca.pem]")
+@options.file("--cert", help="Certificate  [default: DIR/NODE.pem]")
+@options.file("--key", help="Private key  [default: DIR/NODE-key.pem]")
+@options.file("--ca", help="CA bundle  [default: DIR/ca.pem]")
 @click.option(
     "--within", "within_days", type=int, default=0, metavar="N", help="Fail if the certificate expires within N days"
 )
@@ -185,10 +179,8 @@ def verify(node: str, directory: Path, cert: Path | None, key: Path | None, ca: 
 
     files = PairFiles(directory, node)
     paths = server_tls.TlsFiles(str(cert or files.cert), str(key or files.key), str(ca or directory / "ca.pem"))
-    try:
+    with output.failing_on(server_tls.InvalidCertificate):
         credentials = server_tls.load(paths, node)
-    except server_tls.InvalidCertificate as error:
-        output.fail(str(error))
     now = time.time()
     if not credentials.not_before <= now < credentials.expires:
         output.fail(f"{paths.cert} {credentials.validity_warning(now)}")

@@ -13,8 +13,8 @@ from typing import Final
 import click
 
 from discovery import limits
-from discovery.cli.common import output
-from discovery.cli.common.command import Command
+from discovery.cli.common import options, output
+from discovery.cli.common.command import Command, as_usage_error
 from discovery.dev import cluster
 from discovery.system import user_files
 
@@ -32,12 +32,7 @@ Exit codes: 0 stopped by a signal; 1 a port is in use, or all processes have exi
 
 
 @click.command(cls=Command, epilog=EPILOG)
-@click.option(
-    "--data-dir",
-    type=click.Path(file_okay=False, path_type=Path),
-    metavar="DIR",
-    help="Keep the data in DIR  [default: a temporary directory that is removed at exit]",
-)
+@options.directory("--data-dir", help="Keep the data in DIR  [default: a temporary directory that is removed at exit]")
 @click.option(
     "--port-offset",
     type=click.IntRange(0, cluster.PORT_OFFSET_MAX),
@@ -45,18 +40,8 @@ Exit codes: 0 stopped by a signal; 1 a port is in use, or all processes have exi
     metavar="N",
     help="Add N to every port number",
 )
-@click.option(
-    "--procfile",
-    type=click.Path(dir_okay=False, path_type=Path),
-    metavar="FILE",
-    help="Run the processes of this Procfile instead",
-)
-@click.option(
-    "--log-dir",
-    type=click.Path(file_okay=False, path_type=Path),
-    metavar="DIR",
-    help="Write the logs to DIR  [default: logs in the data directory]",
-)
+@options.file("--procfile", dir_okay=False, help="Run the processes of this Procfile instead")
+@options.directory("--log-dir", help="Write the logs to DIR  [default: logs in the data directory]")
 @click.option("--verbose", is_flag=True, help="Print all output of the processes")
 def dev(data_dir: Path | None, port_offset: int, procfile: Path | None, log_dir: Path | None, verbose: bool) -> None:
     """Run three local nodes and a sample service."""
@@ -70,12 +55,8 @@ def dev(data_dir: Path | None, port_offset: int, procfile: Path | None, log_dir:
 def _read_procfile(file: Path) -> dict[str, list[str]]:
     from discovery.dev import procfile
 
-    try:
+    with as_usage_error(ValueError, prefix=f"{file}: "), as_usage_error(user_files.InvalidFile):
         return procfile.parse(user_files.read_text(file, max_bytes=limits.PROCFILE_BYTES_MAX))
-    except user_files.InvalidFile as error:
-        raise click.UsageError(str(error)) from error
-    except ValueError as error:
-        raise click.UsageError(f"{file}: {error}") from error
 
 
 def _run_default(data_dir: Path | None, port_offset: int, log_dir: Path | None, verbose: bool) -> int:
@@ -87,9 +68,7 @@ def _run_default(data_dir: Path | None, port_offset: int, log_dir: Path | None, 
     # The settings and the token of a real cluster must not reach these processes.
     env = {name: value for name, value in os.environ.items() if not name.startswith("DISCOVERY_")}
     with contextlib.ExitStack() as stack:
-        directory = Path(
-            os.path.expanduser(data_dir or stack.enter_context(tempfile.TemporaryDirectory(prefix="discovery-")))
-        )
+        directory = data_dir or Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="discovery-")))
         try:
             cluster.prepare(directory)
         except OSError as error:
@@ -108,7 +87,7 @@ def _run(
     from discovery.dev.console import Console
 
     try:
-        console = Console(commands, sys.stdout, log_dir and Path(os.path.expanduser(log_dir)), verbose)
+        console = Console(commands, sys.stdout, log_dir, verbose)
     except OSError as error:
         output.fail(f"cannot write to {error.filename}: {error.strerror}; choose another --log-dir")
     return procfile.run(commands, console, lambda runner: greeting.greet(runner, commands, last_line), env)

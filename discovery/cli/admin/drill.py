@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
-import os
 import signal
 import sys
 from collections.abc import Sequence
@@ -16,7 +15,7 @@ import click
 
 from discovery import limits
 from discovery.cli.common import options, output
-from discovery.cli.common.command import CONNECTION_SECTION, Command
+from discovery.cli.common.command import CONNECTION_SECTION, Command, as_usage_error
 from discovery.client.http import DEFAULT_SERVER
 from discovery.system import user_files
 from discovery.text import printable
@@ -76,32 +75,20 @@ Exit codes: 0 all scenarios passed; 1 a scenario failed, the cluster was not hea
     },
 )
 @click.argument("scenarios", nargs=-1, required=True, type=click.Choice(SCENARIO_NAMES), metavar="SCENARIO…")
-@click.option(
-    "--config",
-    "plan",
-    type=click.Path(path_type=Path),
-    metavar="FILE",
-    help="Plan file with the commands that kill and start nodes",
-)
+@options.file("--config", "plan", help="Plan file with the commands that kill and start nodes")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation")
 @click.option(
     "--json",
     "json_file",
-    type=click.Path(path_type=Path),
+    type=options.UserPath(path_type=Path),
     is_flag=False,
     flag_value="-",
     metavar="[FILE]",
     help="Write the report as JSON; without FILE or with -, to stdout",
 )
-@click.option("--html", "html_file", type=click.Path(path_type=Path), metavar="FILE", help="Write the report as HTML")
+@options.file("--html", "html_file", help="Write the report as HTML")
 @click.option("--short", is_flag=True, help="Use short waits and light load")
-@click.option(
-    "--rounds",
-    type=click.IntRange(1, 100),
-    default=1,
-    metavar="N",
-    help="Number of times to kill or freeze a node  [default: 1]",
-)
+@options.number("--rounds", bounds=(1, 100), help="Number of times to kill or freeze a node  [default: 1]")
 @options.number("--mass", bounds=(1, MASS_MAX), help="Instances that expire at once in mass-expiry  [default: 1000]")
 @options.number("--readers", bounds=(2, READERS_MAX), help="Clients in read-storm  [default: 400]")
 @options.duration("--write-gap", "write_gap_s", help="Longest acceptable pause in writes")
@@ -143,20 +130,14 @@ def drill(scenarios: Sequence[str], **flags: Any) -> None:
     from discovery.drill.plan import InvalidPlan  # imported late to keep --help and completion quick
     from discovery.drill.report.text import summary
 
-    for name in ("json_file", "html_file"):
-        flags[name] = flags[name] and Path(os.path.expanduser(flags[name]))
     files = [file for file in (flags["json_file"], flags["html_file"]) if file]
     if files.count(STDOUT) > 1:
         raise click.UsageError("--json and --html cannot both write to stdout: give one of them a file")
     for file in files:
         if not file.absolute().parent.is_dir():
             raise click.UsageError(f"{file}: the directory does not exist")
-    try:
+    with as_usage_error(InvalidPlan), output.failing_on(ClusterError, prefix="cannot run the drill: "):
         report = _run(_build_options(scenarios, flags), flags["yes"])
-    except InvalidPlan as error:
-        raise click.UsageError(str(error)) from error
-    except ClusterError as error:
-        output.fail(f"cannot run the drill: {error}")
     _write_reports(report, flags["json_file"], flags["html_file"])
     click.echo(summary(report), err=STDOUT in files)
     sys.exit(EXIT_CODES[report.verdict])
@@ -179,12 +160,8 @@ def _build_options(scenarios: Sequence[str], flags: dict[str, Any]) -> DrillOpti
 def _load_plan(file: Path) -> FaultPlan:
     from discovery.drill.plan import InvalidPlan, parse
 
-    try:
+    with as_usage_error(user_files.InvalidFile), as_usage_error(InvalidPlan, prefix=f"{file}: "):
         return parse(user_files.read_text(file, max_bytes=limits.TOML_FILE_BYTES_MAX))
-    except user_files.InvalidFile as error:
-        raise click.UsageError(str(error)) from error
-    except InvalidPlan as error:
-        raise click.UsageError(f"{file}: {error}") from error
 
 
 def _run(drill_options: DrillOptions, yes: bool) -> Report:

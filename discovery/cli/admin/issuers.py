@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import functools
 from typing import Any
 
 import click
@@ -13,6 +13,8 @@ from discovery.cli.common import options, output
 from discovery.cli.common.command import Group, as_usage_error
 from discovery.client import http
 from discovery.system import user_files
+
+_public_file = functools.partial(click.option, type=options.UserPath(allow_dash=True), metavar="FILE")
 
 
 @click.group(
@@ -34,16 +36,9 @@ def issuers() -> None:
 @click.argument("name")
 @click.option("--issuer", required=True, metavar="ISS", help="Value of the claim iss")
 @click.option("--audience", required=True, metavar="AUD", help="Value that the claim aud must have")
-@click.option(
-    "--keys", type=options.UserPath(allow_dash=True), metavar="FILE", help="JWKS, or public keys or certificates in PEM"
-)
+@_public_file("--keys", help="JWKS, or public keys or certificates in PEM")
 @click.option("--keys-url", metavar="URL", help="HTTPS URL from which the nodes fetch the JWKS")
-@click.option(
-    "--keys-ca",
-    type=options.UserPath(allow_dash=True),
-    metavar="FILE",
-    help="CA of that URL  [default: the system's CAs]",
-)
+@_public_file("--keys-ca", help="CA of that URL  [default: the system's CAs]")
 @click.option(
     "--allow",
     multiple=True,
@@ -56,27 +51,14 @@ def issuers() -> None:
 )
 @options.duration("--ttl", default="1h", help="Token lifetime")
 @options.client
-def add(
-    name: str,
-    issuer: str,
-    audience: str,
-    keys: str | None,
-    keys_url: str | None,
-    keys_ca: str | None,
-    allow: Sequence[str],
-    ttl: float,
-    as_json: bool,
-    client: http.Client,
-) -> None:
+def add(name: str, keys: str | None, keys_ca: str | None, as_json: bool, client: http.Client, **settings: Any) -> None:
     """Trust an issuer, or replace its settings.
 
     Consul clients such as Nomad use NAME as the auth method.
     """
-    if (keys is None) == (keys_url is None):
+    if (keys is None) == (settings["keys_url"] is None):
         raise click.UsageError("pass either --keys or --keys-url")
-    body: dict[str, Any] = {"issuer": issuer, "audience": audience, "allow": list(allow), "ttl": ttl}
-    if keys_url is not None:
-        body["keys_url"] = keys_url
+    body = {field: value for field, value in settings.items() if value is not None}
     if keys is not None:
         body["keys"] = _read_public(keys, "--keys")
     if keys_ca is not None:

@@ -107,7 +107,7 @@ def _recover_live(path: Path, copy: Path, dry_run: bool, yes: bool) -> None:
     from discovery.cli.admin.recover_live import RunningSurvivor  # imported late to keep --help and completion quick
     from discovery.client.http import Unreachable
 
-    try:
+    with output.failing_on(RegistryError, Unreachable):
         survivor = RunningSurvivor(path)
         view = survivor.check()
         members = ", ".join(member["id"] for member in view["members"])
@@ -120,8 +120,6 @@ def _recover_live(path: Path, copy: Path, dry_run: bool, yes: bool) -> None:
             _confirm(WARNING, "Recover?")
             survivor.check()  # the quorum may have returned during the question
         survivor.recover(copy)
-    except (RegistryError, Unreachable) as error:
-        output.fail(str(error))
     click.echo(f"{view['node']} is now a cluster of one. Its previous data is in {copy}.")
     click.echo(f"Empty pods of the Helm chart rejoin by themselves.\nOn hosts, {NEXT_STEPS}")
 

@@ -86,7 +86,7 @@ def save(file: str, stale: bool, as_json: bool, client: Client) -> None:
         headers[:] = [_download(part, target, stream, progress)]
         return b""
 
-    try:
+    with output.failing_on(LocalFileError, CorruptData):
         earlier_history = None if to_stdout else _saved_history(target)
         with _temporary_file(target) as part:
             with Progress("saving") as progress:
@@ -105,8 +105,6 @@ def save(file: str, stale: bool, as_json: bool, client: Client) -> None:
                     if earlier_history not in (None, headers[0].history):
                         output.note(f"note: {file} had another history, and is now {set_aside(target)}")
                     publish(Path(part.name), target)
-    except (LocalFileError, CorruptData) as error:
-        output.fail(str(error))
     with contextlib.redirect_stdout(sys.stderr) if to_stdout else contextlib.nullcontext():
         _print_header(file, size, headers[0], as_json)
 
@@ -315,7 +313,7 @@ def _open_verified(file: str) -> Iterator[tuple[IO[bytes], int, Header]]:
         raise click.UsageError("stdin is a terminal: redirect a backup into the command, or give a file name")
     name, reader = "stdin" if file == STDIN else file, backup.Reader()
     with contextlib.ExitStack() as stack:
-        try:
+        with output.failing_on(LocalFileError), output.failing_on(CorruptData, prefix=f"{name}: "):
             with _local_errors(name), Progress("verifying") as progress:
                 source: IO[bytes] = sys.stdin.buffer if file == STDIN else stack.enter_context(open(file, "rb"))
                 copy = stack.enter_context(tempfile.TemporaryFile()) if file == STDIN or not source.seekable() else None
@@ -326,10 +324,6 @@ def _open_verified(file: str) -> Iterator[tuple[IO[bytes], int, Header]]:
                         copy.write(data)
                 (copy or source).seek(0)
             header = reader.finish()
-        except LocalFileError as error:
-            output.fail(str(error))
-        except CorruptData as error:
-            output.fail(f"{name}: {error}")
         yield copy or source, progress.done, header
 
 

@@ -78,10 +78,8 @@ def tokens() -> None:
 
 @tokens.command()
 @click.option("--name", default="operator", show_default=True, help="Name of the new token")
-@click.option(
+@options.directory(
     "--data-dir",
-    type=options.UserPath(path_type=Path),
-    metavar="DIR",
     help="Data directory of the node  [default: $STATE_DIRECTORY, ./discovery-data, ~/.local/state/discovery or "
     "/var/lib/discovery]",
 )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 import json
 import os
 import re
@@ -31,7 +32,7 @@ from discovery.system import user_files
 
 XDS_PORT: Final = 8502
 _PEM_START: Final = re.compile(rb"^-----BEGIN [A-Z0-9 ]+-----[ \t\r]*$", re.MULTILINE)
-_FILE: Final = options.UserPath(exists=True, dir_okay=False, readable=False, path_type=Path)
+_pem_file = functools.partial(options.file, exists=True, dir_okay=False, readable=False)
 _ENVOY_ONLY: Final = ("listen", "admin", "server_name")
 _SECTIONS: Final = {
     "Envoy options": ("--listen", "--admin"),
@@ -111,23 +112,16 @@ Examples, for an agent that runs with --xds 127.0.0.1:8502:
     default=None,
     help="Connect with TLS. --ca-file, --cert-file and --server-name imply it  [default: as the profile does]",
 )
-@click.option(
+@_pem_file(
     "--ca-file",
-    type=_FILE,
-    metavar="FILE",
     help=f"CA certificates that verify the servers  [default: ${client_tls.CA_VARIABLE}, the profile or the system's]",
 )
-@click.option("--cert-file", type=_FILE, metavar="FILE", help="Client certificate, for servers that require one")
-@click.option("--key-file", type=_FILE, metavar="FILE", help="Key of the client certificate  [default: --cert-file]")
+@_pem_file("--cert-file", help="Client certificate, for servers that require one")
+@_pem_file("--key-file", help="Key of the client certificate  [default: --cert-file]")
 @click.option(
     "--server-name", metavar="NAME", help="Name that Envoy verifies in the certificates  [default: the hosts in --xds]"
 )
-@click.option(
-    "--token-file",
-    type=options.UserPath(path_type=Path, readable=False),
-    metavar="FILE",
-    help="File with an API token, which is copied into the output",
-)
+@options.file("--token-file", readable=False, help="File with an API token, which is copied into the output")
 def bootstrap(
     grpc: bool,
     servers: Sequence[Address],
@@ -240,10 +234,8 @@ def _local_settings(servers: Sequence[Address]) -> profile.ConnectionSettings | 
 
 
 def _read_token(file: Path) -> str:
-    try:
+    with as_usage_error(user_files.InvalidFile, prefix="token file "):
         token = user_files.read_token(file)
-    except user_files.InvalidFile as error:
-        raise click.UsageError(f"token file {error}") from error
     if not token:
         raise click.UsageError(f"the token file {file} is empty")
     return token

@@ -161,14 +161,14 @@ class Group(Command, click.Group):
 
 
 @contextlib.contextmanager
-def as_usage_error(kind: type[Exception], option: str = "") -> Iterator[None]:
+def as_usage_error(kind: type[Exception], option: str = "", *, prefix: str = "") -> Iterator[None]:
     """Report an exception of the block as a usage error, which names ``option`` if there is one."""
     try:
         yield
     except kind as error:
         if option:
-            raise click.BadParameter(str(error), param_hint=option) from error
-        raise click.UsageError(str(error)) from error
+            raise click.BadParameter(f"{prefix}{error}", param_hint=option) from error
+        raise click.UsageError(f"{prefix}{error}") from error
 
 
 def is_given(parameter: str) -> bool:

@@ -6,7 +6,6 @@ import contextlib
 import functools
 import itertools
 import os
-import threading
 import time
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
@@ -19,6 +18,7 @@ import click
 from discovery import limits
 from discovery.access import host_tokens
 from discovery.cli.common import output
+from discovery.cli.common.command import as_usage_error
 from discovery.client import http, profile
 from discovery.client.http import API, TIMEOUT_S, Client, InvalidServer, Response, Unreachable
 from discovery.client.login import Login
@@ -112,6 +112,16 @@ class UserPath(click.Path):
             return super().convert(user_files.expand(value) if os.fspath(value)[:1] == "~" else value, param, ctx)
         except user_files.InvalidFile as error:
             self.fail(str(error), param, ctx)
+
+
+def file(*names: str, help: str, **checks: Any) -> Callable[[Callback], Callback]:
+    """Return an option whose value is the ``Path`` of a file. ``checks`` are those of :class:`click.Path`."""
+    return click.option(*names, type=UserPath(path_type=Path, **checks), metavar="FILE", help=help)
+
+
+def directory(*names: str, **settings: Any) -> Callable[[Callback], Callback]:
+    """Return an option whose value is the ``Path`` of a directory, which need not exist."""
+    return click.option(*names, type=UserPath(path_type=Path, file_okay=False), metavar="DIR", **settings)
 
 
 def address(text: str) -> str | dict[str, str]:
@@ -243,19 +253,10 @@ def _connection_options(command: Callback, token_parameter: str) -> Callback:
         values[token_parameter] = token if token_parameter == "token" else settings.token_file  # noqa: S105
         if token_parameter == "token_file" and settings.token_file and not token:  # noqa: S105
             output.warn(f"the token file {settings.token_file} is empty; requests carry no token until it is written")
-        try:
+        with output.failing_on(Unreachable):
             return command(*args, **values)
-        except Unreachable as error:
-            output.fail(str(error))
 
-    decorated = click.option(
-        "--token-file",
-        token_parameter,
-        type=UserPath(path_type=Path, readable=False),
-        metavar="FILE",
-        help="File with an API token  [default: $DISCOVERY_TOKEN_FILE, $DISCOVERY_TOKEN or the profile]",
-    )(_jwt_file(cast(Callback, with_settings)))
-    return click.option(
+    server = click.option(
         "--server",
         "servers",
         multiple=True,
@@ -263,19 +264,18 @@ def _connection_options(command: Callback, token_parameter: str) -> Callback:
         metavar="URL",
         help="Server URL or HOST[:PORT] (repeatable; tried in order)  "
         "[default: $DISCOVERY_SERVER, the profile or http://127.0.0.1:8500]",
-    )(ca_file(decorated))
+    )
+    token_help = "File with an API token  [default: $DISCOVERY_TOKEN_FILE, $DISCOVERY_TOKEN or the profile]"  # noqa: S105
+    token_file = file("--token-file", token_parameter, readable=False, help=token_help)
+    return combined(server, ca_file, token_file, _jwt_file)(cast(Callback, with_settings))
 
 
 def _resolve_settings(
     context: click.Context, urls: tuple[str, ...], token_file: Path | None
 ) -> profile.ConnectionSettings:
     """Combine the flags with the environment and the profile, and put the CA file into effect."""
-    try:
+    with as_usage_error(ValueError), as_usage_error(InvalidServer, option="'--server'"):
         settings = profile.resolve(urls, token_file=token_file, jwt_file=context.meta.get(_JWT_FILE))
-    except InvalidServer as error:
-        raise click.BadParameter(str(error), context, param_hint="'--server'") from error
-    except ValueError as error:
-        raise click.UsageError(str(error), context) from error
     if settings.ca_file is not None:
         os.environ[client_tls.CA_VARIABLE] = str(settings.ca_file)
     if settings.login_profile is not None:
@@ -327,10 +327,8 @@ def _read_token(context: click.Context, settings: profile.ConnectionSettings) ->
         if not settings.token.isascii() or not settings.token.isprintable() or " " in settings.token:
             raise click.UsageError(f"{profile.TOKEN_VARIABLE} must contain one token and nothing else", context)
         return settings.token
-    try:
+    with as_usage_error(user_files.InvalidFile, prefix="JWT file " if settings.jwt_file else "token file "):
         token = settings.credentials(output.warn)
-    except user_files.InvalidFile as error:
-        raise click.UsageError(f"{'JWT' if settings.jwt_file else 'token'} file {error}", context) from error
     if isinstance(token, Login):
         return token
     if not token:  # not an error: `tokens bootstrap > FILE` empties FILE before it runs
@@ -349,20 +347,16 @@ def _complete(ctx: click.Context, param: click.Parameter, incomplete: str) -> li
     given, slash, _ = incomplete.rpartition("/")
     segments = () if param.name == "namespace" else (given or ctx.params.get("namespace") or "default", "services")
 
-    def fetch() -> None:
+    def fetch(parent: str) -> None:
         with contextlib.suppress(Exception):
             token_file = ctx.params.get("token_file") or ctx.params.get("token")
             settings = profile.resolve(ctx.params.get("servers") or (), token_file=token_file)
             _set_ca_file(ctx, param, settings.ca_file)
             with Client(settings.servers, _read_token(ctx, settings), COMPLETION_TIMEOUT_S / 2) as client:
                 body = client.get(f"{http.path('namespaces', *segments)}?limit={limits.LIST_LIMIT_MAX}").json()
-            names.extend(
-                [given + slash + each["name"] for each in body["services"]] if segments else body["namespaces"]
-            )
+            names.extend([parent + each["name"] for each in body["services"]] if segments else body["namespaces"])
 
-    thread = threading.Thread(target=fetch, daemon=True)  # a timeout of the client does not cover a name lookup
-    thread.start()
-    thread.join(COMPLETION_TIMEOUT_S)
+    threads.run_each(fetch, [given + slash], COMPLETION_TIMEOUT_S)  # the client's timeout does not cover a name lookup
     return [name for name in names if name.startswith(incomplete) and name.isprintable()]
 
 

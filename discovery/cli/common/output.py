@@ -7,7 +7,7 @@ import json
 import os
 import stat
 import sys
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from http import HTTPStatus
 from typing import Any, Final, NoReturn
@@ -253,6 +253,15 @@ def fail(message: str, *, code: int = 1, hint: str = "", problem: object = None)
         fail_as_json({"error": message} | {name: value for name, value in details.items() if value}, code)
     click.echo(log.for_stderr(f"error: {message}" + (f"\nhint: {printable(hint)}" if hint else "")), err=True)
     sys.exit(code)
+
+
+@contextlib.contextmanager
+def failing_on(*kinds: type[Exception], prefix: str = "", hint: str = "") -> Iterator[None]:
+    """Report these exceptions of the block with :func:`fail`."""
+    try:
+        yield
+    except kinds as error:
+        fail(f"{prefix}{error}", hint=hint)
 
 
 def _how_to_check(context: click.Context) -> str:

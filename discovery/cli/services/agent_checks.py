@@ -9,6 +9,7 @@ from typing import Any, Final
 import click
 
 from discovery.cli.common import options
+from discovery.cli.common.command import as_usage_error
 from discovery.model import ON_FAILURE
 from discovery.syntax import inputs
 
@@ -82,7 +83,7 @@ check_options = options.combined(
 
 def build(values: Mapping[str, Any]) -> list[dict[str, Any]]:
     """Return the ``checks`` of a registration from the values of the options. Raises :class:`click.UsageError`."""
-    checks = [_parse(kind, text) for kind in _TYPES for text in values[f"check_{kind}"]]
+    checks = [parse(kind, text) for kind in _TYPES for text in values[f"check_{kind}"]]
     for name, (field, kinds) in _SETTINGS.items():
         value = values[f"check_{name}"]
         if value is None or value is False or value == ():
@@ -97,7 +98,7 @@ def build(values: Mapping[str, Any]) -> list[dict[str, Any]]:
     return checks
 
 
-def _parse(kind: str, text: str) -> dict[str, Any]:
+def parse(kind: str, text: str) -> dict[str, Any]:
     """Parse ``[[HOST]:]PORT[/PATH]``, ``/PATH`` or a URL. The server fills in a missing host or port."""
     flag, rest = _flag(kind), text.strip()
     if url := re.fullmatch(r"(https?)://([^/?]+)(.*)", rest, re.IGNORECASE):
@@ -115,10 +116,8 @@ def _parse(kind: str, text: str) -> dict[str, Any]:
     if match["host"]:
         check["target"] = match["host"].strip("[]")
     if port := match["port"]:
-        try:
+        with as_usage_error(inputs.InvalidValue, prefix=f"{flag}: {port} "):
             check["port"] = inputs.port(port) if port.isdecimal() else port.lower()
-        except inputs.InvalidValue as error:
-            raise click.UsageError(f"{flag}: {port} {error}") from error
     if path := (match["path"] or "").removeprefix("/"):
         check |= {"service": path} if kind == "grpc" else {"path": f"/{path}"}
     return check

@@ -79,21 +79,12 @@ def namespaces(limit: int | None, after: str | None, as_json: bool, client: http
 @options.paging
 @options.consistency
 @options.client
-def services(
-    namespace: str,
-    site: str,
-    limit: int | None,
-    after: str | None,
-    consistency: str | None,
-    as_json: bool,
-    client: http.Client,
-) -> None:
+def services(namespace: str, site: str, as_json: bool, client: http.Client, **query: Any) -> None:
     """List the services in a namespace.
 
     HELD BACK counts expired instances that the service's eviction brake (min_healthy) keeps registered.
     `discovery instances SERVICE` shows why an instance is not ready.
     """
-    query = {"limit": limit, "after": after, "consistency": consistency}
     namespace = _at_site(client, namespace, site)
     path = http.with_query(http.path("namespaces", namespace, "services"), query)
     response = output.require_success(client.get(path))
@@ -106,7 +97,7 @@ def services(
         (service["name"], service["instances"], service["ready"], service.get("braked") or None) for service in entries
     ]
     click.echo(output.table(("SERVICE", "INSTANCES", "READY", "HELD BACK"), rows))
-    if not entries and not after:
+    if not entries and not query["after"]:
         others = listing.environment_hint(client, namespace) or "`discovery namespaces` lists those for --namespace"
         output.hint(f"the namespace {namespace} has no services; {others}")
     _warn_if_stale(response, namespace)
@@ -161,23 +152,19 @@ def instances(
     namespace: str,
     site: str,
     status: str | None,
-    tag: str | None,
     host: str | None,
     address: str | None,
     meta: Sequence[tuple[str, str]],
-    limit: int | None,
-    after: str | None,
-    consistency: str | None,
     as_json: bool,
     client: http.Client,
+    **query: Any,
 ) -> None:
     """List instances, their hosts, and why they are not ready.
 
     Without SERVICE and --namespace, lists those of all namespaces. ORIGIN is the sync that has mirrored an instance,
     marked as stale while it cannot reach its source.
     """
-    query = {"status": status if status in STATUSES else None, "tag": tag, "limit": limit, "after": after}
-    query["consistency"] = consistency
+    query["status"] = status if status in STATUSES else None
 
     # The filters decide what is listed. `narrowing` only saves pages, because the API has fewer filters.
     filters: list[listing.Filter] = []

@@ -195,20 +195,12 @@ Examples:
 @options.visible
 @options.client
 def deregister(
-    service: str,
-    instance_id: str | None,
-    namespace: str,
-    lease: str | None,
-    if_revision: int | None,
-    visible: str | None,
-    as_json: bool,
-    client: http.Client,
+    service: str, instance_id: str | None, namespace: str, as_json: bool, client: http.Client, **query: Any
 ) -> None:
     """Remove an instance of a service.
 
     Also succeeds if the instance does not exist, and says so.
     """
-    query = {"lease": lease, "if_revision": if_revision, "visible": visible}
     target, instance_id = targets.instance(service, instance_id, namespace)
     path = target.path("instances", instance_id)
     # A DELETE has the same response whether or not the instance existed.

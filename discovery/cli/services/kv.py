@@ -24,6 +24,7 @@ from discovery.text import counted
 
 _TOO_MANY_KEYS: Final = 413
 ATTEMPTS_MAX: Final = 10
+VALUE_CHARS_MAX: Final = 60  # in a table
 
 
 @click.group(
@@ -240,19 +241,11 @@ def _delete_in_batches(prefix: str, scope: Mapping[str, object], client: http.Cl
 @options.paging
 @options.consistency
 @options.client
-def list_(
-    prefix: str,
-    consul: bool,
-    limit: int | None,
-    after: str | None,
-    consistency: str | None,
-    as_json: bool,
-    client: http.Client,
-) -> None:
+def list_(prefix: str, consul: bool, after: str | None, as_json: bool, client: http.Client, **query: Any) -> None:
     """List all keys, or those that start with PREFIX."""
     after = after and kv_space.stored(after, consul)
     path = key_path(kv_space.stored(prefix, consul, prefix=True))
-    body = options.read(client, path, prefix="true", limit=limit, after=after, consistency=consistency)
+    body = options.read(client, path, prefix="true", after=after, **query)
     if consul:
         body["items"] = list(map(kv_space.as_consul, body["items"]))
         body |= {"next": consul_names.kv_name(body["next"])} if "next" in body else {}
@@ -269,11 +262,10 @@ def list_(
     output.note_next_page(body)
 
 
-def _format_value(value_base64: str, chars_max: int = 60) -> str:
+def _format_value(value_base64: str) -> str:
     """Format a value for a table: truncated text, or its size if it is not UTF-8."""
     data = base64.b64decode(value_base64)
     try:
-        text = data.decode()
+        return output.shortened(data.decode(), VALUE_CHARS_MAX)
     except UnicodeDecodeError:
         return f"({len(data)} bytes)"
-    return output.shortened(text, chars_max)

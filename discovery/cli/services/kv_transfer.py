@@ -105,11 +105,9 @@ def _read_keys(prefix: str, stale: bool, client: http.Client) -> Keys:
             output.require_success(response, _STALE_HINT if is_unavailable else "")
             client = http.Client([response.server], client.token, client.timeout_s)
         path = http.with_query(http.API + "watch", {"key_prefix": prefix})
-        try:
-            with client:
-                output.require_success(client.send("GET", path, read_body=read_body))
-        except http.Unreachable as error:
-            output.fail(f"the export was interrupted: {error}", hint="nothing was printed; run the command again")
+        hint = "nothing was printed; run the command again"
+        with output.failing_on(http.Unreachable, prefix="the export was interrupted: ", hint=hint), client:
+            output.require_success(client.send("GET", path, read_body=read_body))
     return keys
 
 
@@ -157,10 +155,8 @@ def import_(file: str, consul: bool, prefix: str | None, overwrite: bool, as_jso
     with Progress("importing", len(entries), "keys") as progress:
         for batch in kv_file.batches(entries):
             hint = f"the first {progress.done} of {len(entries)} keys were written; the import is safe to repeat"
-            try:
+            with output.failing_on(http.Unreachable, hint=hint):
                 response = _write(client, batch, consul)
-            except http.Unreachable as error:
-                output.fail(str(error), hint=hint)
             if not response.ok:
                 output.fail(_describe_error(response, consul), hint=hint)
             progress.done += len(batch)

@@ -102,10 +102,8 @@ The exit code is that of CMD, 128+N if signal N terminated it, or 126 or 127 if 
     help="Let CMD call a service of the mesh at 127.0.0.1:LOCAL (repeatable). PORT is a port name; "
     "without it, the port that is unnamed or named http",
 )
-@click.option(
+@options.directory(
     "--mesh-dir",
-    type=options.UserPath(path_type=Path, file_okay=False),
-    metavar="DIR",
     help="Folder for the certificate and Envoy's files  [default: discovery-mesh/NS/SERVICE/ID in /var/lib "
     "for root, else in ~/.local/state]",
 )
@@ -268,11 +266,8 @@ def _parse_checks(
     first = next(iter(fields["addresses"]), "")
     ports = fields["ports"]
     address = address_rules.canonical_host(first["address"] if isinstance(first, dict) else first)
-    with as_usage_error(run_check.InvalidCheck):
-        checks: list[run_check.HttpCheck | run_check.TcpCheck] = [
-            *(run_check.parse_http(text, address, ports) for text in http),
-            *(run_check.parse_tcp(text, address, ports) for text in tcp),
-        ]
+    checks = [run_check.parse("http", text, address, ports) for text in http]
+    checks += [run_check.parse("tcp", text, address, ports) for text in tcp]
     if checks and fields["status"] is not None:
         raise click.UsageError("--status cannot be combined with a check, because the check sets the status")
     return [

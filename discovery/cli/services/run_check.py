@@ -6,30 +6,25 @@
 
 from __future__ import annotations
 
-import re
 import socket
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, Final, Protocol
-from urllib.parse import urlsplit
+from typing import Any, Final, NoReturn, Protocol
+
+import click
 
 from discovery import __version__, model
 from discovery.checks.http_messages import ResponseParser, encode_request
 from discovery.checks.redaction import public_url
+from discovery.cli.services import agent_checks
 from discovery.security import client_tls
 from discovery.syntax import inputs
 from discovery.system.resources import Shortage, raise_if_shortage
 
 STARTUP_INTERVAL_S: Final = 0.25  # the longest check interval until the instance is first ready
 _READ_BYTES: Final = 4096
-_PORT_AND_PATH: Final = re.compile(r"([A-Za-z0-9_-]*)((?:/.*)?)")
-_USER_INFO: Final = re.compile(r"(?<=://)[^/]*@")
-
-
-class InvalidCheck(ValueError):
-    """An invalid check specification."""
 
 
 class Check(Protocol):
@@ -153,63 +148,27 @@ def _reason(error: Exception, host: str) -> str:
 # Parsing the options
 
 
-def parse_http(text: str, address: str, ports: Sequence[Mapping[str, Any]]) -> HttpCheck:
-    """Parse ``http://HOST:PORT/PATH``, or ``PORT/PATH`` or ``/PATH`` on the instance's address.
-
-    Args:
-        address: the instance's address.
-        ports: the instance's ports. PORT may be the name of one, and defaults to the first TCP port.
-
-    Raises:
-        InvalidCheck: the syntax is invalid or the port is unknown.
-    """
+def parse(kind: str, text: str, address: str, ports: Sequence[Mapping[str, Any]]) -> HttpCheck | TcpCheck:
+    """Parse the value of ``--check-KIND``, given the instance's address and ports. Raises :class:`click.UsageError`."""
     if not text.isascii() or not text.isprintable() or " " in text:
-        raise InvalidCheck(f"{_quoted(text)} contains a character that must be percent-encoded")
-    if "://" in text:
-        return _parse_url(text)
-    match = _PORT_AND_PATH.fullmatch(text)
-    if match is None or not text:
-        raise InvalidCheck(f"{_quoted(text)} is not a valid check: use http://HOST:PORT/PATH, PORT/PATH or /PATH")
-    return HttpCheck("http", address, _resolve_port(match[1], ports), match[2] or "/")
+        raise click.UsageError(f"--check-{kind} contains a character that must be percent-encoded")
+    check = agent_checks.parse(kind, text)
+    host = check.get("target", address)
+    port = check.get("port", "")
+    if isinstance(port, str):
+        port = _named_port(port, ports)
+    if kind == "tcp":
+        return TcpCheck(host, port)
+    return HttpCheck(check["type"], host, port, check.get("path", "/"))
 
 
-def _quoted(text: str) -> str:
-    """Quote a check for an error, which may go to a log, without its credentials."""
-    return repr(_USER_INFO.sub("", public_url(text)))
-
-
-def _parse_url(text: str) -> HttpCheck:
-    try:
-        parts = urlsplit(text)
-        port = parts.port or {"http": 80, "https": 443}[parts.scheme]
-    except (ValueError, KeyError) as error:
-        raise InvalidCheck(f"{_quoted(text)} is not an http:// or https:// URL") from error
-    if not parts.hostname or parts.username is not None or parts.fragment:
-        raise InvalidCheck(f"{_quoted(text)} must be http://HOST:PORT/PATH, without a user name or fragment")
-    path = (parts.path or "/") + (f"?{parts.query}" if parts.query else "")
-    return HttpCheck(parts.scheme, parts.hostname, port, path)
-
-
-def parse_tcp(text: str, address: str, ports: Sequence[Mapping[str, Any]]) -> TcpCheck:
-    """Parse ``HOST:PORT``, or a port number or name on the instance's address.
-
-    Raises:
-        InvalidCheck: the syntax is invalid or the port is unknown.
-    """
-    host, colon, port = text.rpartition(":")
-    return TcpCheck(host.strip("[]") if colon else address, _resolve_port(port, ports))
-
-
-def _resolve_port(text: str, ports: Sequence[Mapping[str, Any]]) -> int:
-    if text.isascii() and text.isdigit():
-        if not 0 < int(text[:6]) < 65_536:
-            raise InvalidCheck(f"invalid port {text}: must be 1..65535")
-        return int(text)
+def _named_port(name: str, ports: Sequence[Mapping[str, Any]]) -> int:
+    """Return the number of the TCP port with a name, or of the first one if the name is empty."""
     for port in ports:
-        if port["protocol"] == "tcp" and text.lower() in ("", port.get("name")):
+        if port["protocol"] == "tcp" and name in ("", port.get("name")):
             return int(port["port"])
-    raise InvalidCheck(
-        f"unknown port name: add --port {text}=N" if text else "there is no TCP port to check: add --port"
+    raise click.UsageError(
+        f"unknown port name: add --port {name}=N" if name else "there is no TCP port to check: add --port"
     )
 
 
@@ -239,8 +198,9 @@ class Readiness:
         return True
 
 
-class Checker(threading.Thread):
-    """A thread that runs all checks periodically. A round passes only if every check passes.
+@dataclass
+class Checker:
+    """A loop that runs all checks periodically. A round passes only if every check passes.
 
     Args:
         interval_s: the time from the start of one round to the start of the next.
@@ -249,61 +209,51 @@ class Checker(threading.Thread):
         log: receives messages for the user.
     """
 
-    def __init__(
-        self,
-        checks: Sequence[Check],
-        interval_s: float,
-        timeout_s: float,
-        readiness: Readiness,
-        on_change: Callable[[bool], None],
-        log: Callable[[str], None],
-    ) -> None:
-        super().__init__(name="checker", daemon=True)
-        self._checks = checks
-        self._interval_s = interval_s
-        self._timeout_s = timeout_s
-        self._readiness = readiness
-        self._on_change = on_change
-        self._log = log
-        self._last_message = ""
-        self._stopped = threading.Event()
-        self._was_ready = False
+    checks: Sequence[Check]
+    interval_s: float
+    timeout_s: float
+    readiness: Readiness
+    on_change: Callable[[bool], None]
+    log: Callable[[str], None]
+    _last_message: str = ""
+    _was_ready: bool = False
 
-    def stop(self) -> None:
-        """Stop checking, without waiting for the thread."""
-        self._stopped.set()
+    def start(self) -> None:
+        """Check in a new thread."""
+        threading.Thread(target=self.run, name="checker", daemon=True).start()
 
-    def run(self) -> None:
-        while not self._stopped.is_set():
+    def run(self) -> NoReturn:
+        """Check for as long as the process runs."""
+        while True:
             started = time.monotonic()
             self.run_once()
-            pause = self._interval_s if self._was_ready else min(self._interval_s, STARTUP_INTERVAL_S)
-            self._stopped.wait(max(0.0, started + pause - time.monotonic()))
+            pause = self.interval_s if self._was_ready else min(self.interval_s, STARTUP_INTERVAL_S)
+            time.sleep(max(0.0, started + pause - time.monotonic()))
 
     def run_once(self) -> None:
         """Run the checks in order, stopping at the first failure."""
-        results = ((check, check.probe(self._timeout_s)) for check in self._checks)
+        results = ((check, check.probe(self.timeout_s)) for check in self.checks)
         try:
             failure = next((f"{check}: {reason}" for check, reason in results if reason is not None), None)
         except Shortage as shortage:
             self._log_once(f"cannot run the checks, keeping the last status: {shortage}")
             return
-        changed = self._readiness.record(failure is None)
-        self._was_ready |= self._readiness.ready
-        if changed and not self._stopped.is_set():
-            self._on_change(self._readiness.ready)
+        changed = self.readiness.record(failure is None)
+        self._was_ready |= self.readiness.ready
+        if changed:
+            self.on_change(self.readiness.ready)
         self._report(changed, failure)
 
     def _report(self, changed: bool, failure: str | None) -> None:
         """Log readiness changes, and failures while not ready. Skip consecutive duplicates."""
         text = ""
         if changed:
-            text = "checks passed: ready" if self._readiness.ready else f"not ready: {failure}"
-        elif failure and not self._readiness.ready:
+            text = "checks passed: ready" if self.readiness.ready else f"not ready: {failure}"
+        elif failure and not self.readiness.ready:
             text = f"not ready{'' if self._was_ready else ' yet'}: {failure}"
         self._log_once(text)
 
     def _log_once(self, text: str) -> None:
         if text and text != self._last_message:
-            self._log(text)
+            self.log(text)
             self._last_message = text

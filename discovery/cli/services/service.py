@@ -361,10 +361,8 @@ def _instances(client: http.Client, target: Service, failure: str) -> list[Insta
 
     def read_page(after: str | None) -> Any:
         query = {"limit": limits.LIST_LIMIT_MAX, "after": after}
-        try:
+        with output.failing_on(http.Unreachable, prefix=f"{failure}: "):
             response = client.get(http.with_query(target.path("instances"), query))
-        except http.Unreachable as error:
-            output.fail(f"{failure}: {error}")
         if not response.ok:
             output.fail(f"{failure}: {format_problem(response)}")
         return response.json()
@@ -447,9 +445,6 @@ def dismiss(name: str, namespace: str, as_json: bool, client: http.Client) -> No
 
 
 def _print(view: Mapping[str, Any], as_json: bool) -> None:
-    if as_json:
-        output.print_json(view)
-        return
     # A server shows only the settings that it knows.
     settings = {name: _format_setting(name, view[name]) for name in service_settings.BY_NAME if name in view}
     held = f", {view['braked']} held back" if view.get("braked") else ""
@@ -461,7 +456,7 @@ def _print(view: Mapping[str, Any], as_json: bool) -> None:
         ("revision", view["revision"]),
         ("dns", " ".join(view["dns"])),
     ]
-    click.echo(output.fields(pairs))
+    output.show(view, output.fields(pairs), as_json)
 
 
 def _format_address(view: Mapping[str, Any]) -> str | None:

@@ -48,7 +48,6 @@ SECTIONS: Final[Sections] = {
 }
 """The help headings of :func:`sync_options`."""
 _SECRET_HELP: Final = "File with a token for the source"  # noqa: S105
-_FILE: Final = options.UserPath(exists=True, dir_okay=False, path_type=Path)
 LOGIN_SECTION: Final[Sections] = {
     heading: (*(flag for flag in flags if flag != "--source-token-file"), "--source-user", "--source-password-file")
     for heading, flags in SOURCE_SECTION.items()
@@ -101,6 +100,14 @@ def validate_label(ctx: click.Context, param: click.Parameter, value: str) -> st
 def split_names(ctx: click.Context, param: click.Parameter, values: Sequence[str]) -> tuple[str, ...]:
     """Return the distinct names of a repeatable option. Each value may be a comma-separated list."""
     return tuple(dict.fromkeys(inputs.name(name) for value in values for name in inputs.comma_list(value)))
+
+
+def target_namespace(text: str) -> str:
+    """Return the namespace that ``--namespace`` names for the mirrored services."""
+    namespace = inputs.name(text)
+    if errors := name_rules.name(namespace, "--namespace"):
+        raise click.UsageError(field_errors.summary(errors))
+    return namespace
 
 
 def _parsed_by(parser: Callable[[str], str]) -> Callable[[click.Context, click.Parameter, str], str]:
@@ -166,7 +173,7 @@ def source_options(help: str, *, default: Sequence[str] = (), token_help: str = 
             command(source=parsed, **values)
 
         url = click.option("--source", multiple=True, default=default, show_default=True, metavar="URL", help=help)
-        flags = [click.option(flag, type=_FILE, metavar="FILE", help=text) for flag, text in files.items()]
+        flags = [options.file(flag, exists=True, dir_okay=False, help=text) for flag, text in files.items()]
         return options.combined(url, *flags)(with_source)
 
     return decorate
@@ -253,12 +260,7 @@ def run_source(
 
 login_options: Final = options.combined(
     click.option("--source-user", default="", metavar="NAME", help="User name for the source"),
-    click.option(
-        "--source-password-file",
-        type=options.UserPath(dir_okay=False, path_type=Path),
-        metavar="FILE",
-        help="File with the password of --source-user",
-    ),
+    options.file("--source-password-file", dir_okay=False, help="File with the password of --source-user"),
 )
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
@@ -10,7 +11,7 @@ import click
 from msgspec.structs import replace
 
 from discovery.cli.common import options
-from discovery.cli.common.command import CONNECTION_SECTION, Command
+from discovery.cli.common.command import CONNECTION_SECTION, Command, as_usage_error
 from discovery.cli.sync import common as shared
 from discovery.cli.sync.common import SECTIONS, SOURCE_SECTION, SourceOptions, SyncOptions, name_option, sync_options
 from discovery.client.http import Client
@@ -37,14 +38,10 @@ def connect(source: SourceOptions) -> ConsulClient:
 
     if not source.urls:
         raise click.UsageError("--source is required, as in --source http://10.0.0.1:8500")
-    try:
-        return ConsulClient(list(map(server_url, source.urls)), token_source(source.token_file), source.tls_context)
-    except InvalidServer as error:
-        raise click.BadParameter(str(error), param_hint="'--source'") from error
-    except user_files.InvalidFile as error:
-        raise click.UsageError(f"Consul token file {error}") from error
-    except SourceUnavailable as error:
-        raise click.UsageError(str(error)) from error
+    with as_usage_error(InvalidServer, option="'--source'"):
+        urls = list(map(server_url, source.urls))
+    with as_usage_error(SourceUnavailable), as_usage_error(user_files.InvalidFile, prefix="Consul token file "):
+        return ConsulClient(urls, token_source(source.token_file), source.tls_context)
 
 
 def _names(ctx: click.Context, param: click.Parameter, values: Sequence[str]) -> tuple[str, ...]:
@@ -53,6 +50,9 @@ def _names(ctx: click.Context, param: click.Parameter, values: Sequence[str]) ->
     if values and not names:
         raise click.BadParameter("it must not be empty")
     return names
+
+
+_names_option = functools.partial(click.option, multiple=True, callback=_names, metavar="NAME")
 
 
 def _prefixes(ctx: click.Context, param: click.Parameter, values: Sequence[str]) -> tuple[str, ...]:
@@ -89,15 +89,8 @@ options. See docs/integrations/consul/migration.md.""",
     show_default=True,
     help="Mirror Consul's services, copy the registry's own services to Consul, or both",
 )
-@click.option(
-    "--service",
-    "names",
-    multiple=True,
-    callback=_names,
-    metavar="NAME",
-    help="Service to copy (repeatable)  [default: all]",
-)
-@click.option("--exclude", multiple=True, callback=_names, metavar="NAME", help="Service to skip (repeatable)")
+@_names_option("--service", "names", help="Service to copy (repeatable)  [default: all]")
+@_names_option("--exclude", help="Service to skip (repeatable)")
 @click.option("--tag", "tags", multiple=True, metavar="TAG", help="Copy only instances with this tag (repeatable)")
 @click.option(
     "--kv",

@@ -71,10 +71,9 @@ def consul_tokens(
     client.close()  # a firewall may drop the idle connection while Consul is read
     with contextlib.closing(consul.connect(source)) as source_client:
         reader = TokenReader(source_client)
-        try:
+        hint = 'Consul needs ACLs, and a token with acl = "write"'
+        with output.failing_on(SourceUnavailable, prefix="cannot read the tokens: ", hint=hint):
             tokens = [reader.read(accessor) for accessor in dict.fromkeys(accessors) or reader.accessors()]
-        except SourceUnavailable as error:
-            output.fail(f"cannot read the tokens: {error}", hint='Consul needs ACLs, and a token with acl = "write"')
     outcomes = [_import(None if dry_run else client, token, allow, existing) for token in tokens]
     _print(outcomes, as_json)
     if failed := sum(outcome["result"] == "failed" for outcome in outcomes):

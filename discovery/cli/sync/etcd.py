@@ -11,7 +11,6 @@ import click
 from discovery.cli.common.command import Command, as_usage_error
 from discovery.cli.sync import common as shared
 from discovery.syntax import inputs
-from discovery.validation import field_errors, name_rules
 
 PORT: Final = 2379
 
@@ -100,9 +99,7 @@ def etcd(
 
     if namespace_from_key and namespace is not None:
         raise click.UsageError("give either --namespace or --namespace-from-key")
-    namespace = inputs.name("default" if namespace is None else namespace)
-    if errors := name_rules.name(namespace, "--namespace"):
-        raise click.UsageError(field_errors.summary(errors))
+    namespace = shared.target_namespace("default" if namespace is None else namespace)
     user, _, password = os.environ.get("ETCDCTL_USER", "").partition(":")
     password = os.environ.get("ETCDCTL_PASSWORD") or (password if source_user in ("", user) else "")
     login = shared.login_source(source_user or user, source_password_file, password)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from http import HTTPStatus
 from typing import Any, Final
 
@@ -11,6 +10,7 @@ import click
 from discovery import limits, model
 from discovery.cli.common import options, output
 from discovery.cli.common.command import Group
+from discovery.cli.common.progress import polls
 from discovery.cli.sync import cluster, consul, consul_tokens, etcd, kubernetes, zookeeper
 from discovery.client.http import API, Client
 from discovery.naming import sites
@@ -111,12 +111,7 @@ def _is_running(client: Client, prefix: str) -> bool:
         return False
     for lease in leases:
         _revoke(client, lease)
-    deadline = time.monotonic() + REAPPEAR_S
-    while time.monotonic() < deadline:
-        time.sleep(0.2)
-        if _leases(client, prefix, *parts):
-            return True
-    return False
+    return any(_leases(client, prefix, *parts) for _ in polls(REAPPEAR_S, 0.2))
 
 
 def _keys(client: Client, prefix: str, limit: int = limits.LIST_LIMIT_MAX) -> list[Any]:

@@ -28,11 +28,14 @@ if TYPE_CHECKING:
 
 logger: Final = logging.getLogger(__name__)
 
-_FILE: Final = options.UserPath(dir_okay=False, path_type=Path)
+_file_option = functools.partial(options.file, dir_okay=False)
 
 
 def _validate_namespaces(ctx: click.Context, param: click.Parameter, values: Sequence[str]) -> tuple[str, ...]:
     return tuple(shared.validate_label(ctx, param, name) for name in shared.split_names(ctx, param, values))
+
+
+_namespaces_option = functools.partial(click.option, multiple=True, callback=_validate_namespaces, metavar="NS")
 
 
 def _secret_path(value: str) -> str:
@@ -98,15 +101,13 @@ and changes only objects that it has created. They stay while the registry is un
     },
 )
 @click.option("--api", metavar="URL", help="URL of the Kubernetes API server, instead of a kubeconfig")
-@click.option(
+@_file_option(
     "--kubeconfig",
-    type=_FILE,
-    metavar="FILE",
     help="Kubeconfig file  [default: in a pod, its service account; otherwise $KUBECONFIG or ~/.kube/config]",
 )
 @click.option("--context", metavar="NAME", help="Context of the kubeconfig to use  [default: its current context]")
-@click.option("--api-token-file", type=_FILE, metavar="FILE", help="File with a bearer token for the API server")
-@click.option("--api-ca", type=_FILE, metavar="FILE", help="CA certificate file used to verify the API server")
+@_file_option("--api-token-file", help="File with a bearer token for the API server")
+@_file_option("--api-ca", help="CA certificate file used to verify the API server")
 @click.option(
     "--cluster",
     default="kubernetes",
@@ -123,15 +124,7 @@ and changes only objects that it has created. They stay while the registry is un
     help="Give each pod the locality REGION/ZONE, with the zone of its endpoint  "
     "[default: the locality of the agent that is named like its node]",
 )
-@click.option(
-    "--namespace",
-    "-n",
-    "namespaces",
-    multiple=True,
-    callback=_validate_namespaces,
-    metavar="NS",
-    help="Namespace to mirror (repeatable)  [default: all]",
-)
+@_namespaces_option("--namespace", "-n", "namespaces", help="Namespace to mirror (repeatable)  [default: all]")
 @click.option(
     "--exclude",
     multiple=True,
@@ -149,12 +142,9 @@ and changes only objects that it has created. They stay while the registry is un
     show_default=True,
     help="What a Service's name resolves to: its pods, its cluster IP, or its load balancer",
 )
-@click.option(
+@_namespaces_option(
     "--export",
     "exports",
-    multiple=True,
-    callback=_validate_namespaces,
-    metavar="NS",
     help="Namespace of the registry to write to the Kubernetes namespace of the same name (repeatable)",
 )
 @options.duration(
@@ -164,10 +154,8 @@ and changes only objects that it has created. They stay while the registry is un
     help="How long an exported Service keeps its cluster IP and ports after its last instance has gone",
 )
 @click.option("--no-import", is_flag=True, help="Only export; mirror nothing into the registry")
-@click.option(
+@_file_option(
     "--login-file",
-    type=_FILE,
-    metavar="FILE",
     help="File with the output of `discovery tokens kubernetes`, which provides the servers, the CA and the token",
 )
 @click.option(

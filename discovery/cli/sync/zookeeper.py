@@ -14,7 +14,6 @@ from discovery.cli.common.command import Command
 from discovery.cli.sync import common as shared
 from discovery.sync.engine.model import Owner, SourceIdentity
 from discovery.syntax import inputs
-from discovery.validation import field_errors, name_rules
 
 PORT: Final = 2181
 
@@ -110,8 +109,7 @@ def zookeeper(
     """Mirror Curator services and serversets from ZooKeeper."""
     hosts, chroot = _servers(source.urls or [""])
     roots, excluded = _roots(chroot, paths, exclude)
-    if errors := name_rules.name(namespace := inputs.name(namespace), "--namespace"):
-        raise click.UsageError(field_errors.summary(errors))
+    namespace = shared.target_namespace(namespace)
     login = shared.login_source(source_user, source_password_file)
     if importlib.util.find_spec("kazoo") is None:
         install = f"{sys.executable} -m pip install 'kazoo>=2.11'"

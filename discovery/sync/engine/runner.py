@@ -90,7 +90,7 @@ def run(
         except SourceConflict as error:
             _stop_tasks(contexts, threads)  # they use the same source
             if replica and not settings.once:
-                replica.keep_data()
+                replica.reconciler.keep_data(lambda: stopped.is_set, replica.reconnect)
             raise SyncError(str(error)) from error
         finally:
             _stop_tasks(contexts, threads)
@@ -174,7 +174,7 @@ class _Replica:
         if self._settings.dry_run:
             return self._preview()
         once = self._settings.once
-        self.reconciler.run(lambda: self._stopped.is_set or (once and self._is_done(has_tasks)), self._reconnect)
+        self.reconciler.run(lambda: self._stopped.is_set or (once and self._is_done(has_tasks)), self.reconnect)
         problems = [_INTERRUPTED] if self._stopped.is_set else self._problems()
         if not self.reconciler.telemetry.registry_problem:  # otherwise the requests would delay the exit
             try:
@@ -183,11 +183,7 @@ class _Replica:
                 problems.append(f"registry: {error}")
         return problems
 
-    def keep_data(self) -> None:
-        """Keep the data of the source that this replica was refused for."""
-        self.reconciler.keep_data(lambda: self._stopped.is_set, self._reconnect)
-
-    def _reconnect(self) -> None:
+    def reconnect(self) -> None:
         """Resolve the names again, since one may have led to the wrong host."""
         self._client.close()
         self._client.rotate()

@@ -9,6 +9,7 @@ import threading
 import time
 import zlib
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
 from http import HTTPStatus
 from typing import Final
 
@@ -187,6 +188,7 @@ def _report(text: str) -> None:
     logger.warning("Kubernetes API server: %s", text)
 
 
+@dataclass(eq=False)
 class KubernetesSource(Source):
     """The desired state of each Service, and the metrics of the watches.
 
@@ -197,30 +199,18 @@ class KubernetesSource(Source):
         selector: the label selector with which the cluster lists Services.
     """
 
-    def __init__(
-        self,
-        cluster: Cluster,
-        cache: ObjectCache,
-        name: str,
-        answer_mode: AnswerMode,
-        grace_s: float,
-        *,
-        region: str = "",
-        selector: str = "",
-        clock: Callable[[], float] = time.monotonic,
-    ) -> None:
-        self._cluster = cluster
-        self._cache = cache
-        self._name = name
-        self._answer_mode: AnswerMode = answer_mode
-        self._grace_s = grace_s
-        self._region = region
-        self._selector = selector
-        self._clock = clock
-        self._forbidden_since: dict[str, float] = {}
-        self._given_up: set[str] = set()
-        self._withdrawn: frozenset[str] = frozenset()
-        self._reader: threading.Thread | None = None
+    cluster: Cluster
+    cache: ObjectCache
+    name: str
+    answer_mode: AnswerMode
+    grace_s: float
+    region: str = ""
+    selector: str = ""
+    clock: Callable[[], float] = time.monotonic
+    _forbidden_since: dict[str, float] = field(default_factory=dict)
+    _given_up: set[str] = field(default_factory=set)
+    _withdrawn: frozenset[str] = frozenset()
+    _reader: threading.Thread | None = None
 
     def comparison(self, context: ReplicaContext) -> ServiceComparison:
         """Return the comparison of the Services with the registry."""
@@ -228,24 +218,24 @@ class KubernetesSource(Source):
 
     def start(self) -> None:
         """Start to list and watch."""
-        self._cluster.start()
+        self.cluster.start()
 
     def coverage(self) -> Coverage:
         """Return the selected namespaces, except those that have been forbidden for longer than the grace period.
 
         A RoleBinding is deleted with its namespace, so 403 is all that a sync with such a role learns of the deletion.
         """
-        if "" in self._cache.scopes:
-            return Coverage(None, tuple(sorted(self._cache.excluded)))
-        now, statuses = self._clock(), self._cluster.statuses()
+        if "" in self.cache.scopes:
+            return Coverage(None, tuple(sorted(self.cache.excluded)))
+        now, statuses = self.clock(), self.cluster.statuses()
         forbidden = {status.namespace for status in statuses if status.forbidden}
         self._forbidden_since = {namespace: self._forbidden_since.get(namespace, now) for namespace in forbidden}
         self._given_up &= {status.namespace for status in statuses if not status.connected}
         for namespace, since in self._forbidden_since.items():
-            if now - since >= self._grace_s and namespace not in self._given_up:
+            if now - since >= self.grace_s and namespace not in self._given_up:
                 logger.warning("namespace %s is still forbidden; giving up its services until it is listed", namespace)
                 self._given_up.add(namespace)
-        return Coverage(tuple(sorted(set(self._cache.scopes) - self._given_up)))
+        return Coverage(tuple(sorted(set(self.cache.scopes) - self._given_up)))
 
     def identity(self) -> SourceIdentity | None:
         """Return the UIDs of some Services, since a cluster has no ID that the sync may read.
@@ -254,36 +244,36 @@ class KubernetesSource(Source):
         """
         if not self._is_identified():
             return None
-        name = self._cache.api_uid
-        ids = [uid for uids in self._cache.uids.values() for uid in uids]
-        identity = SourceIdentity.of(name, ids if name else [*ids, self._cluster.url], [self._cluster.url])
-        identity = identity.filtered(namespace=self._cache.scopes, selector=[self._selector])
+        name = self.cache.api_uid
+        ids = [uid for uids in self.cache.uids.values() for uid in uids]
+        identity = SourceIdentity.of(name, ids if name else [*ids, self.cluster.url], [self.cluster.url])
+        identity = identity.filtered(namespace=self.cache.scopes, selector=[self.selector])
         return msgspec.structs.replace(identity, matches_nothing=self.is_empty())
 
     def _is_identified(self) -> bool:
         """Return whether a Service has been listed, or no further list can have one."""
-        uids = self._cache.uids
-        return any(uids.values()) or all(s.namespace in uids or s.forbidden for s in self._cluster.statuses())
+        uids = self.cache.uids
+        return any(uids.values()) or all(s.namespace in uids or s.forbidden for s in self.cluster.statuses())
 
     def is_empty(self) -> bool:
         """Return whether no Service is cached."""
-        return self._cache.is_empty()
+        return self.cache.is_empty()
 
     def services(self) -> list[Key]:
         """Return the cached Services."""
-        return self._cache.services()
+        return self.cache.services()
 
     def has(self, key: Key) -> bool:
         """Return whether a Service is cached."""
-        return self._cache.get(key)[0] is not None
+        return self.cache.get(key)[0] is not None
 
     def cached(self, key: Key) -> DesiredState | None:
         """Return the desired state according to the cache, or ``None`` until its namespace is listed."""
         if "" in self._withdrawn or key[0] in self._withdrawn:
             return DesiredState(withdrawn=True)
-        if not (self._cache.is_listed(key[0]) and self._is_identified()):
+        if not (self.cache.is_listed(key[0]) and self._is_identified()):
             return None
-        return self._convert(self._cache.get(key))
+        return self._convert(self.cache.get(key))
 
     def fetch(self, key: Key, timeout_s: float) -> DesiredState:
         """Return the desired state according to the API server. Raises SourceUnavailable.
@@ -296,7 +286,7 @@ class KubernetesSource(Source):
 
         def read() -> None:
             try:
-                results.put(self._cluster.read(key))
+                results.put(self.cluster.read(key))
             except ApiServerError as error:
                 results.put(error)
 
@@ -306,7 +296,7 @@ class KubernetesSource(Source):
         if results.empty():
             raise SourceUnavailable("the API server did not respond in time")
         if isinstance(result := results.get(), ApiServerError):
-            is_local = result.status == HTTPStatus.FORBIDDEN and "" not in self._cache.scopes
+            is_local = result.status == HTTPStatus.FORBIDDEN and "" not in self.cache.scopes
             raise SourceUnavailable(str(result), key[0] if is_local else "") from result
         return self._convert(result)
 
@@ -314,11 +304,11 @@ class KubernetesSource(Source):
         service, slices = objects
         if service is None:
             return DesiredState()
-        return located(desired_state(self._name, self._answer_mode, service, slices), self._region)
+        return located(desired_state(self.name, self.answer_mode, service, slices), self.region)
 
     def health(self) -> SourceHealth:
         """Return the state of the watches. A forbidden namespace is no outage, since it may have been deleted."""
-        statuses = self._cluster.statuses()
+        statuses = self.cluster.statuses()
         down = [s for s in statuses if not s.connected and not (s.forbidden and s.namespace)]
         return SourceHealth(
             connected=not down,
@@ -336,13 +326,13 @@ class KubernetesSource(Source):
         return [
             f"{status.resource} in {f'namespace {status.namespace}' if status.namespace else 'all namespaces'}: "
             f"{status.error or 'not listed yet'}"
-            for status in self._cluster.statuses()
+            for status in self.cluster.statuses()
             if not status.connected
         ]
 
     def collect(self) -> Iterator[Metric]:
         """Return the metrics of the watches."""
-        return watch_metrics(self._cluster.statuses())
+        return watch_metrics(self.cluster.statuses())
 
 
 class ServiceComparison(Comparison):

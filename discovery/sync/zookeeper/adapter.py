@@ -8,6 +8,7 @@ import queue
 import re
 import threading
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
 from typing import Any, Final
 
 from kazoo.client import KazooClient
@@ -22,6 +23,7 @@ logger: Final = logging.getLogger(__name__)
 _POLL_S: Final = 0.2
 
 
+@dataclass(eq=False)
 class ZooKeeperAdapter:
     """The adapter for ZooKeeper.
 
@@ -33,27 +35,19 @@ class ZooKeeperAdapter:
 
     has_health = False
 
-    def __init__(
-        self,
-        ensemble: Ensemble,
-        namespace: str,
-        roots: Sequence[str],
-        excluded: Sequence[str] = (),
-        stored: Callable[[], SourceIdentity | None] = lambda: None,
-    ) -> None:
-        self._ensemble = ensemble
-        self._namespace = namespace
-        self._roots = roots
-        self._excluded = {*excluded, "/zookeeper"}
-        self._stored = stored
-        self._created: dict[str, int] = {}  # the transaction that last created each root
-        self._has_listed = False
-        self._unreadable: Unreadable = lambda key, id: ""
-        self._session: tuple[queue.SimpleQueue[Any], Sink] | None = None
+    ensemble: Ensemble
+    namespace: str
+    roots: Sequence[str]
+    excluded: Sequence[str] = ()
+    stored: Callable[[], SourceIdentity | None] = lambda: None
+    _created: dict[str, int] = field(default_factory=dict)  # the transaction that last created each root
+    _has_listed: bool = False
+    _unreadable: Unreadable = lambda key, id: ""
+    _session: tuple[queue.SimpleQueue[Any], Sink] | None = None
 
     def coverage(self) -> Coverage:
         """Return the one namespace."""
-        return Coverage((self._namespace,))
+        return Coverage((self.namespace,))
 
     def scopes(self) -> Sequence[str]:
         """Return one scope, so that all paths share a session."""
@@ -62,16 +56,16 @@ class ZooKeeperAdapter:
     def identity(self) -> SourceIdentity | None:
         """Return the roots with the transactions that created them, because an ensemble has no ID."""
         ids = [f"{created}:{root}" for root, created in self._created.items()]
-        scope = *(f"path {root}" for root in self._roots), f"namespace {self._namespace}"
-        return SourceIdentity.of("", ids, (f"//{host}" for host in self._ensemble.hosts), scope)
+        scope = *(f"path {root}" for root in self.roots), f"namespace {self.namespace}"
+        return SourceIdentity.of("", ids, (f"//{host}" for host in self.ensemble.hosts), scope)
 
     def follow(self, scope: str, sink: Sink, stopped: threading.Event) -> None:
         """Read all paths, and then each znode that changes, until the connection ends."""
         changed: queue.SimpleQueue[Any] = queue.SimpleQueue()  # paths, and the events of waiting readers
-        with connected(self._ensemble) as (client, lost):
-            tree = Tree(client, self._namespace, self._roots, self._excluded, changed)
+        with connected(self.ensemble) as (client, lost):
+            tree = Tree(client, self.namespace, self.roots, {*self.excluded, "/zookeeper"}, changed)
             catch_up(client)
-            entries = [entry for entry in tree.refresh(self._roots).values() if entry is not None]
+            entries = [entry for entry in tree.refresh(self.roots).values() if entry is not None]
             deleted = self._deleted_roots(tree)
             # ZooKeeper accepts any password, so a wrong one shows only in this way.
             if tree.unreadable.paths and not (self._has_listed or any(isinstance(item, Record) for item in entries)):
@@ -81,7 +75,7 @@ class ZooKeeperAdapter:
             try:
                 with self._protecting(tree, sink):
                     sink.replace(entries)
-                logger.info("read %d records below %s", len(entries), ", ".join(self._roots))
+                logger.info("read %d records below %s", len(entries), ", ".join(self.roots))
                 while not stopped.is_set():
                     if lost.is_set():
                         raise SourceUnavailable("the connection to ZooKeeper was lost")
@@ -97,7 +91,7 @@ class ZooKeeperAdapter:
         """
         known = self._created
         if tree.missing - known.keys():
-            known = _created_roots(self._stored(), self._ensemble.hosts) | known
+            known = _created_roots(self.stored(), self.ensemble.hosts) | known
         for root in sorted(tree.missing):
             if root not in known or not tree.was_deleted(root, known[root]):
                 raise SourceUnavailable(f"{excerpt(root)} does not exist; check --path, or create the znode")

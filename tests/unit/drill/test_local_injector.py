@@ -96,10 +96,12 @@ def test_established_socket_does_not_count_as_listening(proc: Proc) -> None:
         ProcessTable(proc.root).supervisor("n1", URL)
 
 
-def test_process_of_another_user_is_ignored(proc: Proc) -> None:
+def test_process_of_another_user_is_ignored(proc: Proc, monkeypatch: pytest.MonkeyPatch) -> None:
     proc.process(11, 10, NODE, 77)
+    other_user = os.getuid() + 1
+    monkeypatch.setattr(os, "getuid", lambda: other_user)
     with pytest.raises(InjectionError):
-        ProcessTable(proc.root, user=os.getuid() + 1).supervisor("n1", URL)
+        ProcessTable(proc.root).supervisor("n1", URL)
 
 
 def test_runner_without_sigusr1_handler_is_rejected(proc: Proc) -> None:

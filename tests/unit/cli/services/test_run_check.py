@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import socket
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from typing import Any
 
+import click
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from discovery.checks.redaction import public_url
 from discovery.cli.services import run_check
-from discovery.cli.services.run_check import Checker, HttpCheck, InvalidCheck, Readiness, TcpCheck
+from discovery.cli.services.run_check import Checker, HttpCheck, Readiness, TcpCheck
 
 PORTS = [
     {"name": "dns", "port": 53, "protocol": "udp"},
@@ -37,15 +39,15 @@ PORTS = [
     ],
 )
 def test_http_check_target(text: str, url: str) -> None:
-    check = run_check.parse_http(text, "10.0.0.7", PORTS)
+    check = run_check.parse("http", text, "10.0.0.7", PORTS)
     assert url.endswith(check.path)
     assert str(check) == public_url(url)
 
 
 @pytest.mark.parametrize("text", ["http://me:pssst@h/", "/a b?pssst", "ftp://h/?pssst", "a:b?pssst"])
 def test_error_has_no_credentials(text: str) -> None:
-    with pytest.raises(InvalidCheck) as error:
-        run_check.parse_http(text, "10.0.0.7", PORTS)
+    with pytest.raises(click.UsageError) as error:
+        run_check.parse("http", text, "10.0.0.7", PORTS)
     assert "pssst" not in str(error.value)
 
 
@@ -55,8 +57,8 @@ def test_error_has_no_credentials(text: str) -> None:
      "/a b", "/a\r\nX: y", "/ü"],
 )  # fmt: skip
 def test_invalid_http_check_is_rejected(text: str) -> None:
-    with pytest.raises(InvalidCheck):
-        run_check.parse_http(text, "10.0.0.7", PORTS)
+    with pytest.raises(click.UsageError):
+        run_check.parse("http", text, "10.0.0.7", PORTS)
 
 
 @pytest.mark.parametrize(
@@ -65,18 +67,18 @@ def test_invalid_http_check_is_rejected(text: str) -> None:
      ("[::1]:9", "tcp [::1]:9")],
 )  # fmt: skip
 def test_tcp_check_target(text: str, target: str) -> None:
-    assert str(run_check.parse_tcp(text, "10.0.0.7", PORTS)) == target
+    assert str(run_check.parse("tcp", text, "10.0.0.7", PORTS)) == target
 
 
 @pytest.mark.parametrize("text", ["dns", "0", "65536", "h:x", "nothere"])
 def test_invalid_tcp_check_is_rejected(text: str) -> None:
-    with pytest.raises(InvalidCheck):
-        run_check.parse_tcp(text, "10.0.0.7", PORTS)
+    with pytest.raises(click.UsageError):
+        run_check.parse("tcp", text, "10.0.0.7", PORTS)
 
 
 def test_http_check_with_only_a_path_needs_a_port() -> None:
-    with pytest.raises(InvalidCheck, match="no TCP port to check"):
-        run_check.parse_http("/healthz", "10.0.0.7", [])
+    with pytest.raises(click.UsageError, match="no TCP port to check"):
+        run_check.parse("http", "/healthz", "10.0.0.7", [])
 
 
 # Probing
@@ -232,13 +234,8 @@ def test_checker_stops_a_round_at_the_first_failure() -> None:
     assert (first.calls, second.calls) == (2, 1)
 
 
-def test_checker_thread_runs_until_stopped() -> None:
-    opened = threading.Event()
-    checker = Checker(
-        [Scripted("no", "no", *[None] * 1000)], 0.01, 1, Readiness(), lambda _: opened.set(), lambda _: None
-    )
-    checker.start()
-    assert opened.wait(30)
-    checker.stop()
-    checker.join(30)
-    assert not checker.is_alive()
+def test_checker_repeats_its_rounds() -> None:
+    check = Scripted("no", "no", None)
+    with pytest.raises(SystemExit):
+        Checker([check], 0.01, 1, Readiness(), sys.exit, lambda _: None).run()
+    assert check.calls == 3

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import base64
 import json
+import time
 from collections.abc import Mapping, Sequence
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -54,8 +56,10 @@ class Reader:
     def run(self, servers: list[str], since: int | None = None) -> list[float]:
         """Watch until enough batches have arrived, and return the retry delays."""
         pauses: list[float] = []
-        with pytest.raises(Enough):
-            Watch(Client(servers), {"key_prefix": ""}, since, self, pauses.append).run()
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr("discovery.client.watch.time", SimpleNamespace(sleep=pauses.append, monotonic=time.monotonic))
+            with pytest.raises(Enough):
+                Watch(Client(servers), {"key_prefix": ""}, since, self).run()
         return pauses
 
 
