@@ -79,6 +79,7 @@ class Inventory:
         is_complete: whether one has found the other followed containers too.
         networks: by name, as of the last successful listing.
         networks_error: why the last listing failed, or empty.
+        disconnected: the containers that have left a network since their inspection, with a sequence number.
         listed_runs: the ID and start of each container that ran before the last successful listing.
     """
 
@@ -94,6 +95,7 @@ class Inventory:
         self.is_complete = False
         self.networks: Mapping[str, EngineNetwork] = {}
         self.networks_error = ""
+        self.disconnected: Final[dict[str, int]] = {}
         self.listed_runs: set[tuple[str, str]] = set()
 
         self._sources = sources
@@ -181,6 +183,8 @@ class Inventory:
         action, _, _ = event.action.partition(":")  # as in "health_status: healthy"
         known = self.containers.get(event.id)
         is_candidate = event.attributes is not None and self.is_candidate(event.attributes)
+        if action == "network disconnect" and known is not None and known.alive:
+            self.disconnected[event.id] = next(self._sequence)
         if action in _INSPECT_ACTIONS:
             # A container that shares this one's network has its addresses, but gets no event when they change.
             for guest in self.containers.values():
@@ -245,6 +249,9 @@ class Inventory:
         if sequence < self._last_applied.get(id, -1):
             return
         self._last_applied[id] = sequence
+        if sequence > self.disconnected.get(id, math.inf):
+            del self.disconnected[id]
+            self.refresh_networks()
 
         previous = self.containers.pop(id, None)
         is_alive = container is not None and container.alive

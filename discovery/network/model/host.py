@@ -66,6 +66,12 @@ class HostState(msgspec.Struct, frozen=True):
         """All bridges."""
         return [link for link in self.links if link.kind == "bridge"]
 
+    def without_new_ports(self) -> HostState:
+        """Return the state without the bridge ports that are not yet open to calls, so that those stay closed."""
+        on_bridge = {bridge.name for bridge in self.bridges}
+        links = tuple(link for link in self.links if link.group or link.master not in on_bridge)
+        return msgspec.structs.replace(self, links=links)
+
     def link_with(self, address: str) -> Link | None:
         """Return the interface that has an address."""
         return next((link for link in self.links if address in link.subnets), None)

@@ -56,6 +56,11 @@ class LocalEngine(Reader):
             if is_listed and not self._watcher.has_exited(container):
                 yield Inspected(container, self.networks, self.inventory.is_podman, self._gateways.get(id, ""))
 
+    def has_old_addresses(self) -> bool:
+        """Return whether one of :meth:`containers` may have given up an address, which a new one can then have."""
+        disconnected = self.inventory.disconnected
+        return bool(disconnected) and any(each.container.id in disconnected for each in self.containers())
+
     def conditions(self) -> Iterator[Condition]:
         """Yield why the engine's containers get no cluster addresses."""
         what = f"gives no cluster addresses to new containers of {self.inventory.engine.path}"

@@ -221,6 +221,7 @@ class Overlay:
         """Give the containers their cluster addresses, put those into the kernel, and return the report."""
         containers = self._containers()
         bridges = state.container_bridges(tunnel.own.address)
+        has_old_addresses = any(engine.has_old_addresses() for engine in self._engines)
         targets = {}
         callers: dict[Caller, CallerGroup | None] = {}
         for id, inspected in containers.items():
@@ -240,6 +241,8 @@ class Overlay:
         wanted, dead_peers = self._services or Services(), self._probes.dead_peers
         rules, balancing = self._planner.plan(wanted, tunnel, state, targets_by_address, dead_peers, time.time())
         allowed = self._plan_access(tunnel, groups, targets_by_address.values(), callers)
+        if has_old_addresses:  # as after a freeze: a new container would get the calls for the address's last owner
+            state = state.without_new_ports()
         await self._apply(KernelPlan(tunnel, targets_by_address, closed, rules, balancing, allowed), state)
         self._probes.doubt({*wanted.suspect_hosts, *wanted.failed_s})
 

@@ -46,6 +46,7 @@ class FakeKernel:
         self.has_guard = True
         self.is_failing = False
         self.plans = []
+        self.open_ports = set()
         self.observations = 0
         self.dropped_calls = 0
         self.service_error = ""
@@ -75,6 +76,7 @@ class FakeKernel:
         if self.is_failing:
             raise OSError("no VXLAN")
         self.plans.append(plan)
+        self.open_ports |= {link.name for link in state.links if link.master}
         self.balancing = plan.balancing
         self.has_tunnel = True
         self.needs_repair = False
@@ -308,6 +310,24 @@ async def test_restarted_container_is_not_mapped_until_its_networks_are_listed(r
     running.engine.error_statuses.clear()
     await until(running.address)
     assert not running.report().conditions
+
+
+@pytest.mark.parametrize("address", ["172.17.0.2", "172.17.0.3"], ids=["same address", "new address"])
+async def test_new_port_stays_closed_while_it_may_have_the_address_of_a_disconnected_container(running, address):
+    await running.settle()
+    running.engine.inspections_released.clear()
+    running.engine.containers[ID]["NetworkSettings"]["Networks"]["bridge"]["IPAddress"] = address
+    running.engine.requests.clear()
+    await running.engine.emit("disconnect", "network-id", "network", container=ID)
+    await until(lambda: running.engine.requests)
+
+    running.kernel.links.append(Link("veth1", "veth", "docker0"))
+    await running.full_round()
+    assert not running.kernel.open_ports
+
+    running.engine.inspections_released.set()
+    await until(lambda: running.kernel.open_ports)
+    assert running.kernel.plans[-1].translations() == {(ADDRESS, address)}
 
 
 async def test_engine_without_networks_does_not_end_the_wait_of_another_engines_container(host):
