@@ -1,4 +1,4 @@
-"""The lock that keeps a second overlay process from starting, and that tells the process id of the first."""
+"""The lock that keeps a second container process from starting, and that tells the process id of the first."""
 
 from __future__ import annotations
 

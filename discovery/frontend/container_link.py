@@ -32,7 +32,13 @@ SILENT_S_MAX: Final = 20.0
 CALLERS_S_MAX: Final = 5.0  # enough for a restart of the process
 BYE_S_MAX: Final = 2.0
 RETRY_S: Final = 5.0
+SHORT_LIVES_MAX: Final = 4  # in a row; an upgrade of the package restarts the process several times
 STARTING: Final = Condition("tracker", "is starting its container tracker", "wait a few seconds", "advice")
+EXITING: Final = Condition(
+    "tracker",
+    "has a container process that keeps exiting, so its containers may leave DNS",
+    f"see the daemon's log for the cause or, with the container network, {overlay_files.LOG_HINT}",
+)
 SILENT: Final = Condition(
     "tracker",
     "has a container tracker that does not respond, so its containers leave DNS",
@@ -40,7 +46,7 @@ SILENT: Final = Condition(
 )
 SILENT_OVERLAY: Final = Condition(
     "overlay",
-    "has an overlay process that does not respond, so its containers leave DNS and new ones are not on the network",
+    "has a container process that does not respond, so its containers leave DNS and new ones are not on the network",
     f"see {overlay_files.LOG_HINT} for the cause, and run `discovery overlay add` on it",
 )
 
@@ -72,6 +78,7 @@ class ContainerLink:
         self._reported: tuple[Condition, ...] = (STARTING,)
         self._reported_at = time.monotonic()
         self._connection: asyncio.StreamWriter | None = None
+        self._short_lives = 0
         self._serving = asyncio.Lock()
         self._may_stop = asyncio.Event()
         self._tracker_settings = tracker_settings(settings)
@@ -169,8 +176,11 @@ class ContainerLink:
             needs_token = self._settings.config.http.anonymous != "operate"
             token = client_tls.read_token(self._data_dir / LOCAL_TOKEN_FILE, "") if needs_token else ""
             self.link.send(Greeting(self._tracker_settings, token, self._names.without_callers()))
+            connected_at = time.monotonic()
             await self.link.serve(reader, writer)
-            self._reported = (STARTING,)
+            was_short = time.monotonic() - connected_at < SILENT_S_MAX
+            self._short_lives = self._short_lives + 1 if was_short else 0
+            self._reported = (EXITING if self._short_lives > SHORT_LIVES_MAX else STARTING,)
             self._has_own_names = False
             self._may_stop.set()
 

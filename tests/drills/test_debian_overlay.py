@@ -159,7 +159,7 @@ def test_cached_answer_reaches_no_heir_while_a_unit_is_stopped(hosts, unit):
     if unit == "discovery":
         wait_for_answer(edge, cached, REFUSED)
     else:
-        wait_for_problem(hosts, "n1 has an overlay process that does not respond")
+        wait_for_problem(hosts, "n1 has a container process that does not respond")
         eventually(lambda: not lookup(edge, "on-n1"), TIMEOUT_S, "the expiry")
         assert answer(edge, survivor) == "on-n1"
     node.output(f"systemctl start {unit}")
@@ -170,7 +170,7 @@ def test_upgrade_and_restarts_fail_no_call(hosts):
     node, edge = hosts
 
     def starts():
-        return node.log("discovery-overlay").count("overlay process started")
+        return node.log("discovery-overlay").count("container process started")
 
     with steady_calls(edge, "on-n1") as results:
         before = starts()

@@ -113,7 +113,7 @@ class ClusterAddress(msgspec.Struct, frozen=True):
 
 
 class Report(msgspec.Struct, frozen=True):
-    """What the overlay process has installed in the kernel.
+    """What the container process has installed in the kernel.
 
     Args:
         block: empty while the host has no tunnel.

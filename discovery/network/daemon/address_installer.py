@@ -46,7 +46,7 @@ _FOLLOWED_KEYS: Final = (service_addresses.PREFIX, core_keys.SETTINGS, core_keys
 _FALLBACK: Final = "so its callers get the addresses of instances"
 NOT_INSTALLED: Final = Condition(
     "service_addresses",
-    f"has an overlay process that does not install the service addresses, {_FALLBACK}",
+    f"has a container process that does not install the service addresses, {_FALLBACK}",
     f"correct the host's other problems, see {overlay_files.LOG_HINT}, and run `discovery overlay add` on it",
 )
 UNCONFIRMED: Final = Condition(

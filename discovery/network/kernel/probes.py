@@ -44,7 +44,7 @@ _PORT_MIN: Final = 61_000  # above those that the kernel gives to connections
 _PORT_COUNT: Final = 4000
 NO_CAPABILITY: Final = Condition(
     "overlay_tunnel",
-    "cannot probe the overlay's tunnel, because its overlay process lacks CAP_NET_RAW",
+    "cannot probe the overlay's tunnel, because its container process lacks CAP_NET_RAW",
     "give it that capability, or run `discovery overlay add` on it",
 )
 

@@ -68,7 +68,7 @@ def rule_count(sizes: set[int]) -> int:
 def validity(remaining_s: float | None) -> str:
     """Return the commands that keep the table in force for a time, or with ``None`` without a limit.
 
-    If the overlay process stops, the kernel thus ends the balancing before a cluster address can have a new owner.
+    If the container process stops, the kernel thus ends the balancing before a cluster address can have a new owner.
     """
     timeout = "" if remaining_s is None else f" timeout {max(1, math.floor(remaining_s))}s"
     elements = ", ".join(protocol + timeout for protocol in ("tcp", "udp", "sctp"))

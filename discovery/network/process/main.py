@@ -371,7 +371,7 @@ class Overlay:
 
 def run(directory: Path) -> bool:
     """Run until a signal, or until the settings change. Return whether to start again, as after SIGHUP."""
-    logger.info("overlay process started", extra={"version": __version__})
+    logger.info("container process started", extra={"version": __version__})
     with process.signal_pipe((*_STOP_SIGNALS, signal.SIGHUP)) as signals:
         asyncio.run(serve(directory, signals))
         # A request to stop may arrive while the tasks end for a restart. From here on, one ends the process at once.

@@ -65,6 +65,23 @@ async def process_in(directory):
             yield process
 
 
+async def test_process_that_exits_again_and_again_is_a_problem_until_one_reports(tmp_path):
+    async with daemon_in(tmp_path) as daemon:
+        for _ in range(5):
+            assert daemon.conditions() == [container_link.STARTING]
+            async with process_in(tmp_path) as process:
+                process.link.send(Status())
+                await until(lambda: not daemon.conditions())
+            await until(daemon.conditions)
+
+        [condition] = daemon.conditions()
+        assert condition.what.startswith("has a container process that keeps exiting")
+
+        async with process_in(tmp_path) as process:
+            process.link.send(Status())
+            await until(lambda: not daemon.conditions())
+
+
 async def test_daemon_has_the_latest_report_of_its_tracker_and_notices_silence(tmp_path, monkeypatch):
     async with daemon_in(tmp_path) as daemon, process_in(tmp_path) as process:
         assert daemon.conditions() == [container_link.STARTING]
