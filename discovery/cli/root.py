@@ -112,7 +112,7 @@ COMMANDS: Final = {
     },
     "Daemon": {
         "serve": ("daemon.serve:serve", "Run a cluster node with its HTTP API and DNS server."),
-        "edge": ("daemon.serve:edge", "Run a host agent that does not join Raft."),
+        "edge": ("daemon.edge:edge", "Run a host agent that does not join Raft."),
         "health": ("daemon.health:health", "Check that the node on this host is alive."),
     },
     "Other": {

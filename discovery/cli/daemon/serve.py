@@ -1,4 +1,4 @@
-"""``discovery serve`` and ``edge``: run the daemon. The flags come from :data:`discovery.config.schema.OPTIONS`."""
+"""``discovery serve``: run a node. Its flags are generated from :data:`discovery.config.schema.OPTIONS`."""
 
 from __future__ import annotations
 
@@ -10,9 +10,8 @@ from typing import Any, Final, NoReturn
 
 import click
 
-from discovery.cli.common import options
 from discovery.cli.common.command import Command, Sections
-from discovery.config.schema import EDGE, GROUPS, OPTIONS, Config, Option
+from discovery.config.schema import GROUPS, OPTIONS, Config, Option
 from discovery.errors import ConfigError
 from discovery.system import log
 
@@ -40,21 +39,6 @@ variable overrides the file. `discovery manual --configuration` prints the full 
 The node prints `ready id=… http=… dns=… raft=…` when it starts serving. SIGHUP reloads the configuration, and SIGTERM
 shuts the node down gracefully."""
 
-EDGE_EPILOG: Final = """\b
-Serve DNS and the API on a host that is not a cluster member:
-  discovery edge --dns 127.0.0.1:53 --follow http://10.0.0.1:8500 \\
-      --follow http://10.0.0.2:8500 --follow http://10.0.0.3:8500
-
-The edge follows one node at a time and switches to another if that node fails. While no node is reachable, it serves
-its last known state, marked as stale, even after a restart. It forwards writes to a node with the
-client's token, and registers as the Consul agent of its host.
-
-It is configured like `discovery serve`; in the file, set `follow` in the section [edge]. It prints
-`ready id=… http=… dns=…` when DNS is available. SIGTERM shuts it down gracefully."""
-
-NODE_ONLY_KEYS: Final = (
-    "peers", "restore", "backup.", "raft.", "tls.", "dns.update_keys",
-)  # fmt: skip
 CONFIG_OPTION: Final = click.Option(
     ["--config"],
     type=click.Path(path_type=Path),
@@ -119,15 +103,3 @@ def run_daemon(command: str, file: Path | None, flags: dict[str, Any]) -> NoRetu
 def serve(config: Path | None, **flags: Any) -> None:
     """Run a cluster node with its HTTP API and DNS server."""
     run_daemon("serve", config, flags)
-
-
-@click.command(
-    cls=Command,
-    epilog=EDGE_EPILOG,
-    params=[CONFIG_OPTION, *(to_click_option(each) for each in OPTIONS if not each.key.startswith(NODE_ONLY_KEYS))],
-    option_sections={**OPTION_SECTIONS, EDGE: [*OPTION_SECTIONS[EDGE], "--ca-file"]},
-)
-@options.ca_file
-def edge(config: Path | None, **flags: Any) -> None:
-    """Run a host agent that does not join Raft."""
-    run_daemon("edge", config, flags)
