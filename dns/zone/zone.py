@@ -466,7 +466,7 @@ class Zone:
         services = self._names.get(namespace)
         if exists and services is not None and roster.name in services:
             return
-        self._absent.pop((namespace, roster.name), None)
+        was_absent = self._absent.pop((namespace, roster.name), None) is not None
         if exists:
             self._names.setdefault(namespace, {})[roster.name] = roster
             self.service_addresses.note_new_name(roster)
@@ -477,6 +477,8 @@ class Zone:
                 del self._names[namespace]
         if not roster.is_empty():
             self._absent[namespace, roster.name] = roster
+        elif was_absent:
+            self.former_names.add(namespace, roster.name)
 
     def _reindex_types(self, roster: ServiceRoster, old: frozenset[ServiceType], new: frozenset[ServiceType]) -> None:
         types = self._types.setdefault(roster.namespace, {})

@@ -88,17 +88,18 @@ def test_name_of_a_service_goes_to_no_upstream(server, client, rtype, answer):
 
 
 @pytest.mark.parametrize("client", [CONTAINER, MEMBER])
-@pytest.mark.parametrize("state", ["lost", "not ready", "only its address"])
+@pytest.mark.parametrize("state", ["lost", "not ready", "lost while not ready", "only its address"])
 @pytest.mark.parametrize(("name", "namespace"), [("real.shop", "shop"), ("nas", "default"), ("db.app", "app")])
 def test_name_of_a_service_without_instances_goes_to_no_upstream(server, name, namespace, state, client):
     service = name.partition(".")[0]
     if state == "lost":
         server.zone.put_instance(instance(service, "a", "10.1.0.3", namespace=namespace))
-        server.zone.drop_instance(namespace, service, "a")
-    elif state == "not ready":
+    elif "not ready" in state:
         server.zone.put_instance(instance(service, "a", "10.1.0.3", namespace=namespace, status="not_ready"))
     else:
         server.keep_address(namespace, service)
+    if state.startswith("lost"):
+        server.zone.drop_instance(namespace, service, "a")
 
     assert server.ask(name, client) == "NXDOMAIN"
     assert server.is_authoritative == (client == CONTAINER)
