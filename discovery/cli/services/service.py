@@ -445,6 +445,9 @@ def dismiss(name: str, namespace: str, as_json: bool, client: http.Client) -> No
 
 
 def _print(view: Mapping[str, Any], as_json: bool) -> None:
+    if as_json:
+        output.print_json(view)
+        return
     # A server shows only the settings that it knows.
     settings = {name: _format_setting(name, view[name]) for name in service_settings.BY_NAME if name in view}
     held = f", {view['braked']} held back" if view.get("braked") else ""

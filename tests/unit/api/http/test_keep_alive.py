@@ -30,7 +30,7 @@ class Echo:
     writer: asyncio.StreamWriter
 
     def __init__(self) -> None:
-        self.server = Server(self.handle, self)
+        self.server = Server(self.handle, self.raw_problem, self)
         self.responses: list[weakref.ref[web.Response]] = []
         self.handler_started = asyncio.Event()
 

@@ -64,7 +64,7 @@ def test_invalid_http_check_is_rejected(text: str) -> None:
 @pytest.mark.parametrize(
     ("text", "target"),
     [("http", "tcp 10.0.0.7:8080"), ("9001", "tcp 10.0.0.7:9001"), ("127.0.0.1:9", "tcp 127.0.0.1:9"),
-     ("[::1]:9", "tcp [::1]:9")],
+     ("[::1]:9", "tcp [::1]:9"), ("::1:9", "tcp [::1]:9"), ("[fe80::1%lo]:9", "tcp [fe80::1%lo]:9")],
 )  # fmt: skip
 def test_tcp_check_target(text: str, target: str) -> None:
     assert str(run_check.parse("tcp", text, "10.0.0.7", PORTS)) == target
