@@ -16,6 +16,7 @@ import pytest
 import uvloop
 
 import discovery.raft  # noqa: F401 - must come before any import of PySyncObj, which would patch the socket module
+from discovery.system import resources
 from harness.cluster import requirements
 from harness.cluster.installations import Host
 from harness.cluster.nodes import Cluster, Node, running_cluster, running_node
@@ -107,6 +108,12 @@ def _collect_garbage() -> Iterator[None]:
     """Make a leaked socket fail the file that leaked it, and not a test that runs minutes later."""
     yield
     gc.collect(1)
+
+
+@pytest.fixture(autouse=True)
+def _forget_shortages() -> None:
+    """A process reports a shortage for a while, so one that a test has caused would show in the next test's status."""
+    resources._reported_s.clear()
 
 
 @pytest.fixture(name="require_root")
