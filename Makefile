@@ -21,7 +21,7 @@ OLDEST_LOCK := requirements/oldest.txt
 DOCS_LOCK := requirements/docs.txt
 MUTATION_LOCK := requirements/mutation.txt
 NPM_LOCK := requirements/npm/package-lock.json
-COMPILE := --universal --python-version 3.11 --generate-hashes --no-header --no-annotate --quiet
+COMPILE := --universal --python-version 3.15 --generate-hashes --no-header --no-annotate --quiet
 
 digest = $(shell cat $(1) | sha256sum | cut -c1-16)
 UV_STAMP := $(VENV)/.uv-$(call digest,$(UV_LOCK))
@@ -251,8 +251,8 @@ lock:
 	uv pip compile $(COMPILE) --group pyproject.toml:mutation -c $(LOCK) -o $(MUTATION_LOCK)
 	uv pip compile $(COMPILE) --group pyproject.toml:uv -o $(UV_LOCK)
 	uv pip compile $(COMPILE) --group pyproject.toml:oldest -o $(OLDEST_LOCK)
-	locked=$$($(PYTHON) packaging/bundle.py lock 3.14 amd64) && echo "$$locked" >requirements/conda-python-amd64.txt
-	locked=$$($(PYTHON) packaging/bundle.py lock 3.14 arm64) && echo "$$locked" >requirements/conda-python-arm64.txt
+	locked=$$($(PYTHON) packaging/bundle.py lock 3.15 amd64) && echo "$$locked" >requirements/conda-python-amd64.txt
+	locked=$$($(PYTHON) packaging/bundle.py lock 3.15 arm64) && echo "$$locked" >requirements/conda-python-arm64.txt
 	locked=$$($(PYTHON) packaging/bundle.py lock 3.13 amd64) && echo "$$locked" >requirements/conda-python-previous.txt
 	npm install --prefix requirements/npm --package-lock-only --ignore-scripts --omit-lockfile-registry-resolved --no-audit --no-fund
 	$(PYTHON) -c 'import json, pathlib; file = pathlib.Path("$(NPM_LOCK)"); lock = json.loads(file.read_text()); \
@@ -266,7 +266,7 @@ clean:
 
 # The source is compiled during the download. Otherwise each node of the first `make run` would compile it.
 $(UV_STAMP):
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Python 3.11 or newer is required. Select one with: make PYTHON=python3.12")'
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 15) and "Python 3.15 or newer is required. Select one with: make PYTHON=python3.15")'
 	@echo 'Creating $(VENV), and fetching the installer.' >&2
 	@test -x $(BIN)/python || $(PYTHON) -m venv --without-pip $(VENV)
 	@$(PYTHON) -m compileall -q $(SOURCES) & requirements/install && wait

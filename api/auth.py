@@ -279,7 +279,7 @@ class Authorizer:
         try:
             async with asyncio.timeout(limits.TOKEN_CATCH_UP_S_MAX):
                 await self._registry.wait_for_tokens()
-        except (TimeoutError, RegistryError):
+        except TimeoutError, RegistryError:
             return False
         return True
 

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Final, TypeVar
+from typing import Final
 
-_Key = TypeVar("_Key")
 _ABSENT: Final = object()
 
 
-def changed_keys(before: Mapping[_Key, object], after: Mapping[_Key, object]) -> list[_Key]:
+def changed_keys[Key](before: Mapping[Key, object], after: Mapping[Key, object]) -> list[Key]:
     """Return the keys that are new or have another value, and then those that are gone, each in their own order.
 
     This is quick if the unchanged values are the same objects, because a struct equals itself without a comparison.
@@ -19,7 +18,7 @@ def changed_keys(before: Mapping[_Key, object], after: Mapping[_Key, object]) ->
     return put + gone
 
 
-def add_counts(counts: dict[_Key, int], keys: Iterable[_Key], step: int) -> None:
+def add_counts[Key](counts: dict[Key, int], keys: Iterable[Key], step: int) -> None:
     """Add ``step`` to the count of each key, and remove those that reach zero, which a ``Counter`` would keep."""
     for key in keys:
         total = counts.get(key, 0) + step

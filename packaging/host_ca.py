@@ -25,7 +25,7 @@ def _set_default_verify_paths(context):
     for location in {"cafile": paths.cafile}, {"capath": directories}:
         try:  # noqa: SIM105
             context.load_verify_locations(**location)
-        except (OSError, TypeError):  # OpenSSL also ignores a default that is missing or invalid
+        except OSError, TypeError:  # OpenSSL also ignores a default that is missing or invalid
             pass
 
 

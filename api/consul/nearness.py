@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from typing import Final, TypeVar
+from typing import Final
 
 from discovery.api.consul.catalog_access import nodes_for
 from discovery.api.consul.protocol.request import ConsulRequest
@@ -12,7 +12,6 @@ from discovery.traffic import placement
 from discovery.traffic.selection import TIERS, Position, distance
 
 _CLIENT: Final = ("_agent", "_ip")
-T = TypeVar("T")
 
 
 async def origin(request: ConsulRequest, default: str = "") -> Position | None:
@@ -29,7 +28,7 @@ def node_position(node: NodeRecord) -> Position:
     return Position(node.name, placement.from_consul(node.locality))
 
 
-def nearest_first(
+def nearest_first[T](
     items: Iterable[T | None], start: Position | None, position: Callable[[T], Position]
 ) -> Iterator[T | None]:
     """Sort stably by distance from ``start``. The result has ``None`` wherever a long scan may pause."""

@@ -220,7 +220,7 @@ async def _renew_lease(request: ConsulRequest, session: SessionRecord, record: K
         return False
     try:
         return lease.ttl_ms >= lifetime_ms or await _put(request, plan, session.id, record.value, lifetime_ms)
-    except (Overloaded, DiskFull):  # a full store must not end the session; the next renewal tries again
+    except Overloaded, DiskFull:  # a full store must not end the session; the next renewal tries again
         return True
 
 

@@ -153,5 +153,5 @@ def _parse_kv_op(fields: Mapping[str, Any]) -> Op:
 def _parse_value(text: str) -> bytes:
     try:
         return base64.b64decode(text, validate=True)
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         reject("Request decode failed: Value must be base64")

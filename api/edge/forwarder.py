@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import string
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote
 
 import aiohttp
@@ -73,7 +73,6 @@ _NOT_RELAYED: Final = frozenset(
 )
 
 _Beat = tuple[str, ...]
-T = TypeVar("T")
 
 
 class _NoAgent:
@@ -295,7 +294,7 @@ class Forwarder:
         finally:
             source.close()
 
-    async def _while_wanted(self, call: Call, start: Callable[[], Awaitable[T]]) -> T:
+    async def _while_wanted[T](self, call: Call, start: Callable[[], Awaitable[T]]) -> T:
         """Run a long exchange. Raises Unavailable when its client disconnects or the edge shuts down."""
         connection = connection_of(call.request)
         waiter = self._registry.waiting.add_waiter(ANYTHING, 2**63 - 1)
@@ -319,7 +318,7 @@ class Forwarder:
             try:
                 async with asyncio.timeout(limits.TOKEN_CATCH_UP_S_MAX):
                     await self._registry.wait_for_tokens()
-            except (TimeoutError, Unavailable):
+            except TimeoutError, Unavailable:
                 return False
         return revision.isdecimal() and await self._link.caught_up(reply.headers[HISTORY], int(revision))
 

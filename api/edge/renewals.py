@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Hashable, Mapping, Sequence
-from typing import Final, Generic, TypedDict, TypeVar
+from typing import Final, TypedDict
 
 from aiohttp import web
 
@@ -77,12 +77,10 @@ ROUTES: Final = (
 
 Credentials = tuple[tuple[str, str], ...]
 """The headers that determine the permissions of a request."""
-Item = TypeVar("Item", bound=Hashable)
-Result = TypeVar("Result")
-_Waiters = list[tuple[Item, "asyncio.Future[Result | None]"]]
+type _Waiters[Item, Result] = list[tuple[Item, asyncio.Future[Result | None]]]
 
 
-class Batcher(Generic[Item, Result]):
+class Batcher[Item: Hashable, Result]:
     """A queue for each token, in which the items that arrive while a batch is under way form the next batch.
 
     Batches thus grow as the node gets busier. A fixed pause would limit a client that renews its instances in turn.

@@ -126,7 +126,7 @@ class Reply(msgspec.Struct, frozen=True):
         """Return the error in a problem document. One that this release does not know counts as not applied."""
         try:
             document = msgspec.json.decode(self.body, type=_Problem)
-        except (msgspec.MsgspecError, ValueError):
+        except msgspec.MsgspecError, ValueError:
             return NotApplied(f"the node responded with status {self.status}")
         kind = BY_CODE.get(document.type.removeprefix("/problems/").replace("-", "_"), NotApplied)
         if issubclass(kind, ClientError):  # an edge retries any failure of a node alike, whichever fields it names

@@ -93,7 +93,7 @@ def time_ms(call: Call, parameter: str) -> int | None:
         moment = datetime.fromisoformat(text.upper())
         if moment.tzinfo is not None:
             return round(moment.timestamp() * 1000)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         pass
     codec.reject(parameter, "must be a time with a zone, such as 2030-01-31T12:00:00Z (encode + as %2B)", text)
 

@@ -7,7 +7,7 @@ import contextlib
 import socket
 from collections.abc import Callable
 from ssl import SSLContext
-from typing import ClassVar, Final, TypeAlias
+from typing import ClassVar, Final
 
 from discovery import limits
 from discovery.system import resources
@@ -16,7 +16,7 @@ ACCEPTS_PER_ITERATION: Final = 8
 BACKLOG: Final = 1024
 RETRY_S: Final = 0.1
 
-Factory: TypeAlias = Callable[[], asyncio.Protocol]
+type Factory = Callable[[], asyncio.Protocol]
 
 
 class TlsListener:
@@ -49,7 +49,7 @@ class TlsListener:
         for _ in range(ACCEPTS_PER_ITERATION):
             try:
                 sock, _ = self.sockets[0].accept()
-            except (BlockingIOError, ConnectionError):
+            except BlockingIOError, ConnectionError:
                 return
             except OSError:  # without a free file, the socket would stay readable
                 self._loop.remove_reader(self.sockets[0])
@@ -69,7 +69,7 @@ class TlsListener:
             )
 
 
-Listener: TypeAlias = asyncio.Server | TlsListener
+type Listener = asyncio.Server | TlsListener
 
 
 async def listen(bound: socket.socket, factory: Factory, context: SSLContext | None) -> list[Listener]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractContextManager
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from aiohttp import web
 
@@ -29,7 +29,6 @@ from discovery.registry.token_index import TokenIndex
 from discovery.reserved_keys.agents import AgentInfo, Caller
 from discovery.store import Store
 
-CallT = TypeVar("CallT", contravariant=True)
 """Always :class:`.context.Call`, whose module imports this one."""
 
 
@@ -53,14 +52,14 @@ class ResponseBuilder(Protocol):
         """Return the error as problem+json."""
 
 
-class LongPolls(Protocol[CallT]):
+class LongPolls[CallT](Protocol):
     """A counter of blocking queries and watches."""
 
     def track(self, call: CallT, on_new_edition: Callable[[], object] | None) -> AbstractContextManager[None]:
         """Count a request within the block. Raises Overloaded at a limit."""
 
 
-class Application(Protocol[CallT]):
+class Application[CallT](Protocol):
     """The part of :class:`discovery.api.app.App` that handlers use. ``ApiSettings`` describes its settings."""
 
     replaced_states: ReplacedStates | None

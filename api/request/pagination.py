@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -14,7 +14,6 @@ from discovery.api.request.context import Call
 from discovery.api.schema.codec import decimal
 from discovery.model import KeyRecord
 
-_Item = TypeVar("_Item")
 SLICE: Final = 200  # native list items that take about a millisecond to format
 SCAN_STEP: Final = 1_000  # skipped items that take about as long to scan
 CHECKPOINT_ITEMS: Final = 32  # items between budget checks: about a millisecond of Consul health entries
@@ -77,7 +76,7 @@ def filter_names(names: Iterable[str], matches: Callable[[str], bool]) -> Iterat
             yield name
 
 
-async def in_slices(items: Iterable[_Item | None]) -> AsyncIterator[_Item]:
+async def in_slices[Item](items: Iterable[Item | None]) -> AsyncIterator[Item]:
     """Yield the items, pausing whenever the read budget of this loop iteration is used up.
 
     ``None`` is not an item. It marks a point to pause after many items were skipped.
@@ -89,18 +88,18 @@ async def in_slices(items: Iterable[_Item | None]) -> AsyncIterator[_Item]:
             await read_budget.checkpoint()
 
 
-async def take_page(
-    items: Iterable[_Item | None],
+async def take_page[Item](
+    items: Iterable[Item | None],
     limit: int,
-    name: Callable[[_Item], str],
-    size: Callable[[_Item], int] = lambda _: 0,
-) -> tuple[list[_Item], str | None]:
+    name: Callable[[Item], str],
+    size: Callable[[Item], int] = lambda _: 0,
+) -> tuple[list[Item], str | None]:
     """Return the first ``limit`` items and, if there are more, the name of the last one.
 
     A page ends early if the total ``size`` of its items would exceed ``limits.LIST_BYTES_MAX``, but it is never empty.
     A ``None`` item marks a point to pause.
     """
-    page: list[_Item] = []
+    page: list[Item] = []
     total = 0
     for item in items:
         if item is None:

@@ -13,7 +13,7 @@ import math
 import re
 from collections.abc import Callable, Iterable
 from itertools import islice
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn
 
 import msgspec
 
@@ -35,7 +35,6 @@ _SURROGATE: Final = re.compile("[\ud800-\udfff]")
 _DECIMAL: Final = re.compile(r"[0-9]{1,19}")
 _TEXT_OR_COMMA: Final = re.compile(rb'"[^"\\]*+(?:\\.[^"\\]*+)*+"?|,', re.DOTALL)
 
-Parsed = TypeVar("Parsed")
 
 _encoder: Final = msgspec.json.Encoder()
 encode: Final[Callable[[Any], bytes]] = _encoder.encode
@@ -73,7 +72,7 @@ def reject_all(errors: Iterable[FieldError]) -> None:
         raise InvalidInput(f"{reported[0].field} {reported[0].rule}", reported)
 
 
-def parse(field: str, parser: Callable[[Any], Parsed], value: object) -> Parsed:
+def parse[Parsed](field: str, parser: Callable[[Any], Parsed], value: object) -> Parsed:
     """Apply a parser of :mod:`discovery.syntax.inputs`, and report its error for ``field``."""
     try:
         return parser(value)
@@ -252,7 +251,7 @@ def decode_base64(field: str, value: object) -> bytes:
     """Decode standard, padded base64 (RFC 4648 section 4)."""
     try:
         return base64.b64decode(text(field, value), validate=True)
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         reject(field, "must be base64 (RFC 4648 section 4)", value)
 
 

@@ -358,7 +358,7 @@ def _parse_fast(namespace: str, service: str, instance_id: str, body: bytes) -> 
         return None
     try:
         fields = _fast_decoder.decode(body)
-    except (msgspec.MsgspecError, UnicodeDecodeError):
+    except msgspec.MsgspecError, UnicodeDecodeError:
         return None
     port_numbers, address = fields.get("ports"), fields.get("address")
     if address is None or body.count(b":") != len(fields) + len(port_numbers or ()):

@@ -110,7 +110,7 @@ def decode(text: str) -> JoinToken:
         data = base64.urlsafe_b64decode(match[2] + "==")
         payload, checksum = data[:-_CHECKSUM_BYTES], data[-_CHECKSUM_BYTES:]
         token = msgspec.json.decode(payload, type=JoinToken)
-    except (ValueError, RecursionError, msgspec.MsgspecError):
+    except ValueError, RecursionError, msgspec.MsgspecError:
         raise damaged from None
     if checksum != _checksum(payload) or token.role != match[1]:
         raise damaged
@@ -139,7 +139,7 @@ def fingerprint(pem: str) -> str:
     """Return the SHA-256 digest, in hex, of the first certificate in a PEM text. Raises InvalidInput."""
     try:
         return trust.fingerprints(certificates(pem)[0])[0]
-    except (IndexError, ValueError):
+    except IndexError, ValueError:
         raise InvalidInput("contains no PEM certificate") from None
 
 

@@ -225,7 +225,7 @@ class FileApplier:
         access = self._host.proofs.access_of_file(definition.token)
         try:
             return registration.rehearse(store, definition, agent, self._allowlist, access)
-        except (ConsulError, RegistryError):
+        except ConsulError, RegistryError:
             return None  # the first pass after the outage reports it
 
     # In contact
@@ -335,7 +335,7 @@ class FileApplier:
         token = self._tokens.get(name, "")
         try:
             await self._transport.deregister(name, token)
-        except (ConsulError, ClientError):  # the token has gone with its file, or was revoked along with the service
+        except ConsulError, ClientError:  # the token has gone with its file, or was revoked along with the service
             removal = plan.removal(self._transport.store, self._basis.agent, name)
             if await self._transport.correct(removal, "") != "done":
                 raise

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 from discovery.agent.entries import Correction, Name, Outcome
 from discovery.agent.files.model import Definition
@@ -14,7 +14,6 @@ from discovery.store import Store
 
 CONCURRENT_WRITES_MAX: Final = 16
 REFUSAL_RETRY_S: Final = 10.0
-T = TypeVar("T")
 
 
 class Transport(Protocol):
@@ -46,7 +45,7 @@ class Transport(Protocol):
         """Apply a correction, also before the agent has registered, and wait until the local state shows it."""
 
 
-async def send_all(items: Iterable[T], phase: Callable[[T], object], send: Callable[[T], Awaitable[None]]) -> None:
+async def send_all[T](items: Iterable[T], phase: Callable[[T], object], send: Callable[[T], Awaitable[None]]) -> None:
     """Send the adjacent items of a phase concurrently, so that they share Raft entries. Raises the first error."""
     for _, group in itertools.groupby(items, phase):
         while batch := list(itertools.islice(group, CONCURRENT_WRITES_MAX)):

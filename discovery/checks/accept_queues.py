@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Hashable, Mapping, Set
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -27,8 +27,6 @@ SLOW_FACTOR: Final = 2
 SLOW_STALL_S_MAX: Final = 30.0
 SETTLE_S: Final = 0.3  # most queues shrink within this time, and so never cost a list
 LIST_INTERVAL_S: Final = 0.65
-
-K = TypeVar("K", bound=Hashable)
 
 
 class _Queue(msgspec.Struct, gc=False):
@@ -107,7 +105,7 @@ class _Queue(msgspec.Struct, gc=False):
         return self.is_paused and self.listed_s - self.since_s >= self.allowed_s
 
 
-class AcceptQueues(Generic[K]):
+class AcceptQueues[K: Hashable]:
     """The accept queues that are not empty, or recently were not. The caller chooses the key of a port."""
 
     def __init__(self) -> None:

@@ -14,17 +14,15 @@ from __future__ import annotations
 import heapq
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterator
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 Owner = tuple[str, ...]
 """``(namespace,)`` or ``(namespace, service)``."""
 _SHARES: Final = ((2, 1), (1, 15))  # (length of the owner tuple, multiple of the free slots that it may use)
 _SERVICES_PER_ROUND_MAX: Final = 64  # waiting services examined per call
 
-Item = TypeVar("Item", bound=tuple[object, ...])
 
-
-class ProbeLimiter(Generic[Item]):
+class ProbeLimiter[Item: tuple[object, ...]]:
     """The probe slots and waiting queues of one node. Waiting items are ordered as tuples, so the oldest goes first.
 
     Args:

@@ -13,7 +13,7 @@ import ssl
 from collections.abc import Awaitable, Callable
 from functools import partial
 from ipaddress import ip_address
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from discovery import __version__
 from discovery.checks import grpc_health, urls
@@ -30,8 +30,6 @@ REFUSED: Final = "connection refused"
 INVALID_RESPONSE: Final = "invalid response"
 REDIRECTS_MAX: Final = 10  # as in Consul
 _REDIRECTS: Final = (301, 302, 303, 307, 308)
-
-Connection = TypeVar("Connection")
 
 
 class _ProbeError(Exception):
@@ -139,7 +137,7 @@ class Prober:
             host = check.target
         raise _ProbeError(f"stopped after {REDIRECTS_MAX} redirects")
 
-    async def _connect(
+    async def _connect[Connection](
         self, connect: Callable[..., Awaitable[Connection]], check: Check, host: str, privileges: Privileges
     ) -> Connection:
         """Connect to the first allowed address of ``host`` that accepts. The addresses share the check's timeout."""

@@ -53,7 +53,7 @@ def public_value(key: str, value: bytes) -> bytes:
         return public_output(value.decode(errors="surrogateescape")).encode(errors="surrogateescape")
     try:
         record = msgspec.json.decode(value)
-    except (msgspec.MsgspecError, ValueError, RecursionError):
+    except msgspec.MsgspecError, ValueError, RecursionError:
         return value  # not a record, so no agent uses it
     definition = record.get("definition") if isinstance(record, dict) else None
     if not isinstance(definition, dict):

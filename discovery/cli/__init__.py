@@ -11,7 +11,7 @@ import sys
 
 from discovery.supervisor import STARTUP_VARIABLE
 
-PYTHON_MIN = (3, 11)
+PYTHON_MIN = (3, 15)
 _DISK_FULL_ERRNOS = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 
 
@@ -19,7 +19,7 @@ def main() -> None:
     """Run the command line and exit with its exit code."""
     if sys.version_info < PYTHON_MIN:  # before importing anything that an older Python cannot parse
         version = ".".join(map(str, sys.version_info[:2]))
-        sys.stderr.write(f"error: discovery needs Python 3.11 or newer; this is {version}\n")
+        sys.stderr.write(f"error: discovery needs Python 3.15 or newer; this is {version}\n")
         sys.exit(2)
     if os.name != "posix":  # the commands import modules that only Unix has
         sys.stderr.write("error: the discovery command does not run on Windows; use WSL 2 or a Linux container\n")

@@ -22,10 +22,10 @@ from discovery.client.instance import Instance, Status, tag_set
 from discovery.client.lock_state import LockState
 from discovery.client.login import Login
 from discovery.client.operations import Fence, KeyValue, Operations
-from discovery.client.protocol import CONNECT_TIMEOUT_S, Operation, T
+from discovery.client.protocol import CONNECT_TIMEOUT_S, Operation
 from discovery.client.service_names import Service
 from discovery.client.service_state import Selection, excluded
-from discovery.client.watch_state import KeyState
+from discovery.client.watch_state import KeyState, WatchState
 
 
 class _Requests:
@@ -34,7 +34,7 @@ class _Requests:
     def __init__(self, create: Callable[[], AsyncRunner]) -> None:
         self.runner = PerProcess(create).get
 
-    async def run(self, operation: Operation[T]) -> T:
+    async def run[T](self, operation: Operation[T]) -> T:
         """Run an operation and return its result."""
         return await self.runner().run(operation)
 
@@ -360,7 +360,7 @@ class AsyncRegistrationGroup(base.BaseGroup, _Background):
             await self._runner.stop()
 
 
-class _Watch(base.BaseWatch[base.W], _Background):
+class _Watch[W: WatchState](base.BaseWatch[W], _Background):
     """A cache that a task keeps current."""
 
     def __init__(self, client: AsyncClient, wait: bool, on_change: Callable[[Any], object] | None) -> None:

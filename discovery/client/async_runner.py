@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 from discovery.client.async_http import AsyncClient
 from discovery.client.errors import ClientClosed
-from discovery.client.protocol import Operation, Request, Response, Sleep, Stream, T, drive_async
+from discovery.client.protocol import Operation, Request, Response, Sleep, Stream, drive_async
 from discovery.client.threads import logger, report_failure
 
 
@@ -21,7 +21,7 @@ class AsyncRunner:
         self._stopped = False
         self._tasks: set[asyncio.Task[object]] = set()
 
-    def start(
+    def start[T](
         self,
         name: str,
         operation: Operation[T],
@@ -48,7 +48,7 @@ class AsyncRunner:
         task.add_done_callback(finish)
         return task
 
-    def _create_task(self, name: str, operation: Operation[T]) -> asyncio.Task[T]:
+    def _create_task[T](self, name: str, operation: Operation[T]) -> asyncio.Task[T]:
         if self._stopped:
             raise ClientClosed("the client is closed")
         task = asyncio.create_task(drive_async(operation, self._perform), name=name)
@@ -56,7 +56,7 @@ class AsyncRunner:
         task.add_done_callback(self._tasks.discard)
         return task
 
-    async def run(self, operation: Operation[T]) -> T:
+    async def run[T](self, operation: Operation[T]) -> T:
         """Run an operation and return its result. Raises :class:`ClientClosed` if the runner is stopped."""
         try:
             return await self._create_task("discovery-request", operation)

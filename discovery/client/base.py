@@ -19,7 +19,7 @@ import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Any, Final, Generic, Required, TypeAlias, TypedDict, TypeVar, cast, get_args
+from typing import Any, Final, Required, TypedDict, cast, get_args
 
 from discovery import limits
 from discovery.client import bulk, default_stop, errors, follower, http, profile
@@ -46,9 +46,7 @@ from discovery.system import host
 
 logger: Final = logging.getLogger("discovery.client")
 
-Duration: TypeAlias = float | str | timedelta
-W = TypeVar("W", bound=WatchState)
-C = TypeVar("C", bound=Callable[..., object])
+type Duration = float | str | timedelta
 TIMEOUT_S: Final = 10.0
 TIMEOUT_S_MAX: Final = 300.0  # retries must end well before the servers forget an idempotency key
 CALLED_SERVICES_MAX: Final = 256  # each has a cache, with a connection
@@ -102,7 +100,7 @@ def chosen_namespace(given: str | None, default: str) -> str:
     return default if given is None else valid_name("namespace", given)
 
 
-def valid_callback(name: str, callback: C | None) -> C | None:
+def valid_callback[C: Callable[..., object]](name: str, callback: C | None) -> C | None:
     """Return ``callback`` unless calling it would not run it. Raises :class:`InvalidArgument`."""
     if callback is not None and not callable(callback):
         raise errors.InvalidArgument(f"{name} must be a function")
@@ -441,7 +439,7 @@ class BaseGroup(Owned):
         return self._state.error or None
 
 
-class BaseWatch(Owned, Generic[W]):
+class BaseWatch[W: WatchState](Owned):
     """The readable state of a cache. Reading it sends no request."""
 
     _state: W

@@ -12,16 +12,14 @@ import os
 import socket
 import weakref
 from collections.abc import Callable
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from discovery.client.errors import ClientClosed
-
-T = TypeVar("T")
 
 _sockets: Final[weakref.WeakSet[socket.socket]] = weakref.WeakSet()
 
 
-class PerProcess(Generic[T]):
+class PerProcess[T]:
     """A value that each process creates for itself on first use. Thread-safe, without a lock that a fork could copy.
 
     A child keeps the values of its ancestors, because their finalizers would act on the ancestors' connections.

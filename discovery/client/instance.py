@@ -6,7 +6,7 @@ import hashlib
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any, Literal, NoReturn, Self, TypeAlias
+from typing import Any, Literal, NoReturn, Self
 
 from discovery import limits
 from discovery.client.errors import InvalidArgument
@@ -14,7 +14,7 @@ from discovery.naming import sites
 from discovery.syntax import inputs
 from discovery.traffic import reach
 
-Status: TypeAlias = Literal["ready", "not_ready", "draining", "maintenance"]
+Status = Literal["ready", "not_ready", "draining", "maintenance"]
 
 
 class ReadOnlyDict(dict[str, Any]):

@@ -102,7 +102,7 @@ def load(ca_file: Path) -> KnownCluster:
         authorities = tuple(map(str, document["authorities"]))
         external = _secure_urls(map(str, document.get("external", ())))  # both are optional
         former_external = tuple(map(str, document.get("former_external", ())))
-    except (ValueError, KeyError, TypeError, RecursionError):
+    except ValueError, KeyError, TypeError, RecursionError:
         return KnownCluster()
     return KnownCluster(_secure_urls(members), departed, authorities, external, former_external)
 

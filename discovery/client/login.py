@@ -106,7 +106,7 @@ class Login:
                 break
         self._unused = []
 
-    def _refresh(self, timeout_s: float, rejected: str = "") -> Generator[Request | Sleep, Any, None]:
+    def _refresh(self, timeout_s: float, rejected: str = "") -> Generator[Request | Sleep, Any]:
         """Log in if that is due. A caller with a usable token neither waits for another's login nor beyond its timeout.
 
         Args:
@@ -135,7 +135,7 @@ class Login:
                 return
             yield Sleep(POLL_S)
 
-    def _log_in(self, timeout_s: float, rejected: str) -> Generator[Request, Response, None]:
+    def _log_in(self, timeout_s: float, rejected: str) -> Generator[Request, Response]:
         started = self._clock()
         jwt = ""
         try:

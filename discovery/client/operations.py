@@ -6,7 +6,7 @@ import base64
 import json
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Final, Generic, NamedTuple, Protocol, Self
+from typing import Any, Final, NamedTuple, Protocol, Self
 
 from discovery import limits
 from discovery.client import errors
@@ -19,7 +19,6 @@ from discovery.client.protocol import (
     Request,
     Response,
     Sleep,
-    T,
     Unreachable,
     new_idempotency_key,
     path,
@@ -66,7 +65,7 @@ class KeyValue:
         return self.value.decode()
 
 
-class _List(NamedTuple, Generic[T]):
+class _List[T](NamedTuple):
     """The items of all pages, and the response and JSON body of the last one."""
 
     items: list[T]
@@ -151,7 +150,7 @@ class Operations:
                 raise errors.Unavailable(reason)
             yield Sleep(delay_s)
 
-    def _pages(
+    def _pages[T](
         self,
         target: str,
         query: Mapping[str, object],

@@ -28,7 +28,7 @@ def format_reason(response: Response) -> str:
         for error, rule in zip(errors, rules, strict=True):
             if rule not in str(headline):
                 lines.append(f"  {error['field']}: {error['rule']}{_value_suffix(error)}")
-    except (ValueError, AttributeError, KeyError, TypeError):
+    except ValueError, AttributeError, KeyError, TypeError:
         return f"{response.server} responded with status {response.status}"
     return "\n".join(map(printable, lines))
 

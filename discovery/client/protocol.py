@@ -12,7 +12,7 @@ import uuid
 from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any, Final, TypeAlias, TypeVar, cast
+from typing import Any, Final, cast
 from urllib.parse import quote, urlencode
 
 from discovery.retry.server_list import ServerList
@@ -30,10 +30,8 @@ OUTCOME_UNKNOWN: Final = "the write was sent, but its outcome is unknown"
 _UNEXAMINED_STATUSES: Final = frozenset({401, 403, 429})  # a server sends these before it looks up an idempotency key
 _CLIENT_NAME: Final = uuid.uuid4().hex[:12]
 
-T = TypeVar("T")
-Step = TypeVar("Step")
-Clock: TypeAlias = Callable[[], float]
-Route: TypeAlias = Callable[[ServerList], Iterable[str]]
+type Clock = Callable[[], float]
+type Route = Callable[[ServerList], Iterable[str]]
 """Chooses the servers that a request tries, in order."""
 
 
@@ -160,10 +158,10 @@ class Sleep:
     seconds: float
 
 
-Operation: TypeAlias = Generator[Request | Stream | Sleep, Any, T]
+type Operation[T] = Generator[Request | Stream | Sleep, Any, T]
 
 
-def drive(operation: Generator[Step, Any, T], perform: Callable[[Step], Response | None]) -> T:
+def drive[Step, T](operation: Generator[Step, Any, T], perform: Callable[[Step], Response | None]) -> T:
     """Run an operation to its end and return its result."""
     with contextlib.closing(operation):
         try:
@@ -179,7 +177,9 @@ def drive(operation: Generator[Step, Any, T], perform: Callable[[Step], Response
             return cast(T, end.value)
 
 
-async def drive_async(operation: Generator[Step, Any, T], perform: Callable[[Step], Awaitable[Response | None]]) -> T:
+async def drive_async[Step, T](
+    operation: Generator[Step, Any, T], perform: Callable[[Step], Awaitable[Response | None]]
+) -> T:
     """Like :func:`drive`, with asyncio."""
     with contextlib.closing(operation):
         try:
@@ -195,7 +195,7 @@ async def drive_async(operation: Generator[Step, Any, T], perform: Callable[[Ste
             return cast(T, end.value)
 
 
-def failing_over_until(is_late: Callable[[], bool], operation: Operation[T]) -> Operation[T | None]:
+def failing_over_until[T](is_late: Callable[[], bool], operation: Operation[T]) -> Operation[T | None]:
     """Run an operation, but abandon it and return ``None`` if a server fails once ``is_late`` holds."""
     is_abandoned = False
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 
 from discovery.client import runner
 from discovery.client.http import Client
-from discovery.client.protocol import Operation, T
+from discovery.client.protocol import Operation
 from discovery.client.registration_state import RegistrationState
 from discovery.system import host
 
@@ -34,7 +34,7 @@ class Registration(RegistrationState):
         self._get_client = get_client
         self.wakeup = threading.Event()
 
-    def run(self, operation: Operation[T]) -> T:
+    def run[T](self, operation: Operation[T]) -> T:
         """Run an operation of this registration. Setting :attr:`wakeup` ends a pause early."""
         return runner.drive(operation, lambda step: runner.perform(self._get_client(), self.wakeup, step))
 

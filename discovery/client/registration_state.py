@@ -27,7 +27,7 @@ import json
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from typing import Final, Literal, TypeAlias
+from typing import Final, Literal
 
 from discovery import limits
 from discovery.client import errors
@@ -50,7 +50,7 @@ from discovery.retry.server_list import ServerList
 from discovery.traffic import removals
 from discovery.traffic.health import WAS_FAILING
 
-Phase: TypeAlias = Literal["registering", "registered", "retrying", "superseded", "closed"]
+type Phase = Literal["registering", "registered", "retrying", "superseded", "closed"]
 
 REGISTER_TIMEOUT_S_MAX: Final = 10.0
 CHECK_STATUSES: Final = ("ready", "not_ready")  # the statuses that check results may change

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from discovery.client import threads
 from discovery.client.errors import ClientClosed
 from discovery.client.http import Client
-from discovery.client.protocol import LINE_BYTES_MAX, Operation, Request, Response, Sleep, Stream, T, Unreachable
+from discovery.client.protocol import LINE_BYTES_MAX, Operation, Request, Response, Sleep, Stream, Unreachable
 from discovery.client.protocol import drive as drive
 
 
@@ -47,7 +47,7 @@ class Runner:
         self._stopped = False
         self._thread: threads.Thread | None = None
 
-    def run(self, operation: Operation[T]) -> T:
+    def run[T](self, operation: Operation[T]) -> T:
         """Run an operation in the calling thread. Raises :class:`ClientClosed` if the runner is stopped."""
         return drive(operation, self._perform)
 

@@ -137,7 +137,7 @@ def parse_default_min_healthy(headers: Mapping[str, str]) -> int:
     """Return the cluster's default for ``min_healthy`` in parts per million, or 0 if a response has none."""
     try:
         return round(float(headers.get("x-registry-default-min-healthy", "0")) * _PPM)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return 0
 
 

@@ -21,11 +21,11 @@ from discovery.client.group_state import GroupState
 from discovery.client.instance import Instance, Status, tag_set
 from discovery.client.lock_state import LockState
 from discovery.client.operations import SERVER_TIMEOUT_S, Fence, KeyValue, Operations
-from discovery.client.protocol import Operation, T
+from discovery.client.protocol import Operation
 from discovery.client.runner import Runner
 from discovery.client.service_names import Service
 from discovery.client.service_state import Selection, excluded
-from discovery.client.watch_state import KeyState
+from discovery.client.watch_state import KeyState, WatchState
 
 IDLE_RUNNERS_MAX: Final = 8
 
@@ -246,7 +246,7 @@ class Client(base.BaseClient, _Closing):
     def _runner(self) -> Runner:
         return Runner(self._transport())
 
-    def _run(self, operation: Operation[T]) -> T:
+    def _run[T](self, operation: Operation[T]) -> T:
         work = self._work()
         with work.mutex:
             self._require_open()
@@ -388,12 +388,12 @@ class RegistrationGroup(base.BaseGroup, _Closing):
         self._client._forget(self.close)
 
 
-class _Watch(base.BaseWatch[base.W], _Closing):
+class _Watch[W: WatchState](base.BaseWatch[W], _Closing):
     """A cache that a thread keeps current."""
 
     _settled: threading.Event
 
-    def _open(self, client: Client, state: base.W, wait: bool) -> None:
+    def _open(self, client: Client, state: W, wait: bool) -> None:
         self._client = client
         self._state = state
         self._is_closed = False

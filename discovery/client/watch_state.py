@@ -205,7 +205,7 @@ class WatchState(abc.ABC):
             if stays or not self._synced:
                 return True
             return not self._should_resume()
-        except (ValueError, LookupError, TypeError, AttributeError):  # the cursor may have passed a change
+        except ValueError, LookupError, TypeError, AttributeError:  # the cursor may have passed a change
             self._synced = False
             self._restart()
             return False

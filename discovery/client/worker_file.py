@@ -146,7 +146,7 @@ class WorkerFile:
         if self._fd is not None:
             try:
                 fcntl.lockf(self._fd, mode if mode == fcntl.LOCK_UN else mode | fcntl.LOCK_NB, 1, byte)
-            except (BlockingIOError, PermissionError):
+            except BlockingIOError, PermissionError:
                 return False
             except OSError as error:
                 self._give_up(error)

@@ -272,7 +272,7 @@ def _service_param(text: str) -> tuple[int, bytes]:
     key, _, value = text.partition("=")
     try:
         return _service_key(key), _service_value(key, value.removeprefix('"').removesuffix('"'))
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise InvalidRecord(
             f"invalid parameter {quoted(text)}: use {', '.join(_SERVICE_KEYS)} or key7 to key65534, with a valid value "
             "that has no escapes"

@@ -642,7 +642,7 @@ def _default_edge_id(config: Config) -> str:
     """Return the name under which an edge has run before, which its services are registered on, or the host name."""
     try:
         name = msgspec.json.decode((Path(config.data_dir) / "host.json").read_bytes(), type=_HostRecord).agent
-    except (OSError, ValueError, msgspec.MsgspecError):
+    except OSError, ValueError, msgspec.MsgspecError:
         name = ""
     return name if model.is_label(name) else host_label(socket.gethostname()) or "edge"
 

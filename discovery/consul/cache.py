@@ -73,7 +73,7 @@ class _Service(msgspec.Struct):
     def drop_responses(self) -> int:
         """Drop all responses, and return their size."""
         responses, self.responses = self.responses, {}
-        return sum(map(_response_size, responses, responses.values()))
+        return sum(map(_response_size, responses, responses.values(), strict=True))
 
 
 class CatalogCache:

@@ -221,7 +221,7 @@ class CheckReaper(LeaderLoop):
             await self._writer().run(lambda catalog: agent_membership.plan_removal(catalog, name))
             await host_removal.revoke_logins(self._registry, name, ACTOR)
             logger.info("removed the failed agent %s with its local services", name)
-        except (NotFound, Conflict):  # it was removed meanwhile, or is alive again
+        except NotFound, Conflict:  # it was removed meanwhile, or is alive again
             self._agents.forget(name)
         except ClientError:
             self._agents.forget(name)  # the rejection is permanent

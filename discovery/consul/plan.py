@@ -263,6 +263,6 @@ async def commit_keys(plan: BatchPlan, write: Write) -> bool:
     """Apply a plan of keys and leases; return false if it is outdated and nothing changed. Raises RegistryError."""
     try:
         await write(plan.batch())
-    except (PreconditionFailed, NotFound):  # a guard failed, or a new lease expired before it was used
+    except PreconditionFailed, NotFound:  # a guard failed, or a new lease expired before it was used
         return False
     return True

@@ -13,7 +13,7 @@ import asyncio
 import contextlib
 import random
 from collections.abc import Callable
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -41,10 +41,9 @@ from discovery.store.failure_text import to_exception
 
 BACKOFF_S_MIN: Final = 0.004
 BACKOFF_S_MAX: Final = 0.5
-T = TypeVar("T")
 
 
-class _Draft(msgspec.Struct, Generic[T], frozen=True):
+class _Draft[T](msgspec.Struct, frozen=True):
     """A planned operation with its result, and the state that it was planned on."""
 
     result: T
@@ -110,7 +109,7 @@ class CatalogWriter:
         """Plan an operation on state that may be stale. Return ``None`` if it fails on that state."""
         try:
             return self._plan(operation, validate=validate)
-        except (ClientError, ConsulError, Overloaded):
+        except ClientError, ConsulError, Overloaded:
             return None
 
     def _needs_no_barrier(self, draft: _Draft[None]) -> bool:
@@ -138,7 +137,7 @@ class CatalogWriter:
         await self.run(operation, draft)
         await self._registry.visible(Written(self._registry.store.revision, self._has_effect, dns=self._dns_revision))
 
-    async def run(self, operation: Callable[[CatalogPlan], T], draft: _Draft[T] | None = None) -> T:
+    async def run[T](self, operation: Callable[[CatalogPlan], T], draft: _Draft[T] | None = None) -> T:
         """Plan an operation on local state, unless ``draft`` is its plan, and commit it; return its result.
 
         Raises:
@@ -163,7 +162,7 @@ class CatalogWriter:
     def _locks(self, catalog: CatalogPlan) -> WriteLocks:
         return WriteLocks(self._registry, "service", () if catalog.plan.empty else catalog.instances.affected)
 
-    async def _commit(self, operation: Callable[[CatalogPlan], T], draft: _Draft[T] | None) -> _Draft[T]:
+    async def _commit[T](self, operation: Callable[[CatalogPlan], T], draft: _Draft[T] | None) -> _Draft[T]:
         """Commit one plan of an operation, starting with ``draft`` if there is one, and return that plan."""
         clock = asyncio.get_running_loop().time
         deadline, conflicts = clock() + limits.WRITE_TIMEOUT_S, 0
@@ -186,12 +185,12 @@ class CatalogWriter:
         self._resume_after = draft.catalog.instances.resume_after
         return draft
 
-    async def _attempt(self, draft: _Draft[T]) -> bool:
+    async def _attempt[T](self, draft: _Draft[T]) -> bool:
         """Write a plan and renew its leases. Return false if the operation must be planned again."""
         try:
             await self._send(draft.catalog, draft.batch)
             await self._renew(draft.catalog)
-        except (PreconditionFailed, NotFound):
+        except PreconditionFailed, NotFound:
             return False  # a guard failed, or a lease has just expired
         except Overloaded as error:
             if not error.errors:  # only a quota names a field; the next plan takes it into account
@@ -199,7 +198,7 @@ class CatalogWriter:
             return False
         return True
 
-    def _plan(
+    def _plan[T](
         self, operation: Callable[[CatalogPlan], T], *, store_outputs: bool = True, validate: bool = True
     ) -> _Draft[T]:
         """Plan and validate an operation.

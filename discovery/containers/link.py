@@ -14,7 +14,7 @@ import os
 import struct
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -28,8 +28,6 @@ LINK_SOCKET: Final = "news"
 API_SOCKET: Final = "http"
 _HEADER: Final = struct.Struct("!BI")  # the record's place in RECORDS, and the length
 _DECODERS: Final = [msgspec.json.Decoder(Difference[kind]) for kind in RECORDS]  # type: ignore[valid-type]
-
-T = TypeVar("T", bound=msgspec.Struct)
 
 
 @contextlib.contextmanager
@@ -52,7 +50,7 @@ class Link:
         self._due: set[type] = set()
         self._woken = asyncio.Event()
 
-    def on(self, kind: type[T], handler: Callable[[T], object]) -> None:
+    def on[T: msgspec.Struct](self, kind: type[T], handler: Callable[[T], object]) -> None:
         """Call a function whenever the other side sends a record of this kind, even an unchanged one."""
         self._handlers[kind] = handler
         if kind in self._unhandled:
@@ -101,7 +99,7 @@ class Link:
                 if place >= len(RECORDS):  # from a later release
                     continue
                 change = _DECODERS[place].decode(data)
-            except (asyncio.IncompleteReadError, OSError):
+            except asyncio.IncompleteReadError, OSError:
                 return
             except msgspec.MsgspecError as error:
                 logger.warning("invalid message between the daemon and its container process: %s", error)

@@ -44,7 +44,7 @@ def resolves(server: str, name: str) -> bool:
     host, _, port = server.rpartition(":")
     try:
         return bool(dns_probe.ask((host, int(port)), name, "A", "IN"))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 

@@ -138,7 +138,7 @@ class ExpiringGroup:
                 async with session.post(f"{url}/api/v1/heartbeats", json=body) as response:
                     if response.status == 200:
                         return bool((await response.json())["renewed"] == len(numbers))
-            except (aiohttp.ClientError, TimeoutError, OSError):
+            except aiohttp.ClientError, TimeoutError, OSError:
                 continue
         return False
 

@@ -110,7 +110,7 @@ class RealServices:
                 pass  # the other nodes report the changes meanwhile
             await asyncio.sleep(RECONNECT_S)
 
-    async def _watch(self, url: str, query: str) -> AsyncGenerator[Any, None]:
+    async def _watch(self, url: str, query: str) -> AsyncGenerator[Any]:
         async with self._target.http.get(
             f"{url}/api/v1/watch{query}",
             headers={"X-Registry-View": "off"},

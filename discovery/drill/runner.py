@@ -14,7 +14,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import aiohttp
 
@@ -43,7 +43,6 @@ from discovery.drill.scenarios import SCENARIOS, Scenario
 from discovery.drill.workload import running, session
 from discovery.limits import DELETIONS_PER_COMMAND_MAX
 
-T = TypeVar("T")
 LOCK_KEY: Final = "drill/lock"
 LOCK_TTL_S: Final = 60
 LOCK_RENEW_S: Final = 10.0
@@ -299,7 +298,7 @@ async def _becomes_healthy(target: TargetCluster) -> bool:
     return True
 
 
-async def _run_until(stop: asyncio.Event, work: Coroutine[Any, Any, T]) -> T:
+async def _run_until[T](stop: asyncio.Event, work: Coroutine[Any, Any, T]) -> T:
     """Await ``work``. If ``stop`` is set first, cancel it and raise :class:`Interrupted`."""
     work_task = asyncio.ensure_future(work)
     stop_task = asyncio.ensure_future(stop.wait())

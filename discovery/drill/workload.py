@@ -57,7 +57,7 @@ class Writers:
             async with session.post(url, json={"then": [{"put": put}]}) as response:
                 status = response.status
                 await response.read()
-        except (aiohttp.ClientError, TimeoutError, OSError):
+        except aiohttp.ClientError, TimeoutError, OSError:
             status = 0
         self.attempts.append(WriteAttempt(key, value, sent, time.monotonic(), status))
 
@@ -124,7 +124,7 @@ class Instances:
             async with session.request(method, url, json=body, timeout=timeout) as response:
                 await response.read()
                 return response.status
-        except (aiohttp.ClientError, TimeoutError, OSError):
+        except aiohttp.ClientError, TimeoutError, OSError:
             return 0
 
     async def deregister(self, session: aiohttp.ClientSession) -> None:

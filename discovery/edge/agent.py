@@ -54,7 +54,7 @@ def load_id(directory: Path) -> str:
     path = directory / ID_FILE
     try:
         return str(uuid.UUID(path.read_text("ascii").strip()))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         id = str(uuid.uuid4())
     try:
         path.write_text(id + "\n")

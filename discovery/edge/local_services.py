@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+from typing import Final
 from urllib.parse import quote
 
 import msgspec
@@ -32,7 +32,6 @@ from discovery.store import Store
 from discovery.system import shared_range
 
 _REASON_BYTES_MAX: Final = 500
-T = TypeVar("T")
 
 
 class EdgeTransport:
@@ -103,7 +102,7 @@ class EdgeTransport:
         """Return a voucher for the token of a client."""
         return (await self._post("vouchers", b"", token, Issued)).voucher
 
-    async def _post(self, route: str, body: bytes, token: str, result: type[T]) -> T:
+    async def _post[T](self, route: str, body: bytes, token: str, result: type[T]) -> T:
         reply = await self._send("POST", f"/api/v1/agents/{self._describe().name}/{route}", body, token)
         if reply.status >= 300:
             error = reply.error()

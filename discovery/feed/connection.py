@@ -292,7 +292,7 @@ class WorkerConnection(asyncio.Protocol):
         try:
             change_sets = store.changes_since(self.revision)
             changes = [(each.revision, frames.changes_frame(each)) for each in change_sets]
-        except (Compacted, Unavailable, frames.FeedError):  # FeedError: one revision does not fit in a frame
+        except Compacted, Unavailable, frames.FeedError:  # FeedError: one revision does not fit in a frame
             return False
         self._send(frames.encode(frames.Resume(store.history, self.revision, self.format)))
         self._expect_ack(self.revision, limits.FEED_SYNC_S_MAX)

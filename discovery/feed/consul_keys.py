@@ -104,7 +104,7 @@ def dns_instance(key: str, value: bytes) -> model.Instance | None:
         if key.startswith(SETTINGS):
             return _zone_switch(key, value)
         return _node(key, value) if key.startswith(NODES) else _query(key, value)
-    except (msgspec.MsgspecError, ValueError, RecursionError):
+    except msgspec.MsgspecError, ValueError, RecursionError:
         return None
 
 

@@ -43,7 +43,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import islice
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -59,7 +59,6 @@ PARTIAL_FORMAT: Final = 1
 ITEMS_PER_FRAME: Final = 256
 _LENGTH: Final = struct.Struct("!I")
 LENGTH_BYTES: Final = _LENGTH.size
-_Item = TypeVar("_Item")
 InstanceKey = tuple[str, str, str]
 """Namespace, service and ID of an instance."""
 Override = tuple[InstanceKey, Instance | None]
@@ -372,7 +371,7 @@ def override_frames(put: Sequence[Override]) -> Iterator[bytes]:
         yield from _fitting_frames(Overrides, batch)
 
 
-def _fitting_frames(frame: Callable[[tuple[_Item, ...]], FromNode], batch: tuple[_Item, ...]) -> Iterator[bytes]:
+def _fitting_frames[Item](frame: Callable[[tuple[Item, ...]], FromNode], batch: tuple[Item, ...]) -> Iterator[bytes]:
     """Yield a batch as one frame, or as several if very large instances make it exceed the frame limit."""
     try:
         yield encode(frame(batch))
@@ -384,7 +383,7 @@ def _fitting_frames(frame: Callable[[tuple[_Item, ...]], FromNode], batch: tuple
         yield from _fitting_frames(frame, batch[middle:])
 
 
-def _batches(records: Iterable[_Item]) -> Iterator[tuple[_Item, ...]]:
+def _batches[Item](records: Iterable[Item]) -> Iterator[tuple[Item, ...]]:
     rest = iter(records)
     while batch := tuple(islice(rest, ITEMS_PER_FRAME)):
         yield batch

@@ -18,7 +18,7 @@ import socket
 import time
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 import uvloop
@@ -35,7 +35,6 @@ SEND_TIMEOUT_S: Final = 1.0
 RELOAD_TIMEOUT_S: Final = 10.0
 LOCK_TIMEOUT_S: Final = 1.0
 LOCK_POLL_S: Final = 0.02
-T = TypeVar("T")
 
 WorkerList = list[tuple[int, int]]
 ChildList = list[tuple[str, int, float]]
@@ -178,7 +177,7 @@ class Control:
     def _read(self) -> None:
         try:
             data = self._sock.recv(65536)
-        except (BlockingIOError, TimeoutError):
+        except BlockingIOError, TimeoutError:
             return
         except OSError:
             data = b""
@@ -206,11 +205,11 @@ def _read_versions(path: str) -> file_changes.Versions | None:
     """Return the versions that the supervisor has saved, or ``None`` if that cannot be read."""
     try:
         return msgspec.msgpack.decode(Path(path).read_bytes(), type=dict[bytes, file_changes.Version | None])
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return None
 
 
-def when_unlocked(lock: Callable[[], T]) -> T:
+def when_unlocked[T](lock: Callable[[], T]) -> T:
     """Call a function that locks a data directory, waiting briefly for a killed predecessor to release it. Blocks."""
     deadline = time.monotonic() + LOCK_TIMEOUT_S
     while True:

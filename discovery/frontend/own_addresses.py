@@ -30,7 +30,7 @@ def read(data_dir: Path) -> list[str]:
     """Return the advertised addresses that a host has had, oldest first."""
     try:
         return (data_dir / FILE).read_text("ascii").split()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return []
 
 

@@ -168,5 +168,5 @@ def _decode(ids: Sequence[int], response: asyncio.Future[bytes]) -> Times:
     """Return the times in a completed response, or none if the request failed."""
     try:
         return {} if response.cancelled() else dict(zip(ids, _millis.decode(response.result()), strict=True))
-    except (RegistryError, msgspec.MsgspecError, ValueError):
+    except RegistryError, msgspec.MsgspecError, ValueError:
         return {}

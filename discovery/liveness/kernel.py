@@ -138,7 +138,7 @@ def _until_overdue_s(transport: asyncio.BaseTransport) -> float:
         return 0.0
     try:
         segment_bytes, unacknowledged, quiet_ms = _TCP_INFO.unpack(_tcp_info(sock.fileno()))
-    except (OSError, ValueError, struct.error):
+    except OSError, ValueError, struct.error:
         return 0.0
     if not segment_bytes:
         return 0.0

@@ -140,7 +140,7 @@ class Certificate:
             response = yield from _call("GET", self._path)
             with errors.parsing(response):
                 return bool(response.json()["version"] != self._folder.saved.version)
-        except (Unreachable, errors.DiscoveryError):
+        except Unreachable, errors.DiscoveryError:
             return False
 
     def _renew(self) -> Operation[None]:

@@ -92,7 +92,7 @@ class UpdateHandler:
         except ClientError as error:
             _log_refusal(frame, error.detail)
             return codes.REFUSED
-        except (RegistryError, TimeoutError):
+        except RegistryError, TimeoutError:
             return codes.SERVFAIL
         return rcode
 

@@ -104,7 +104,7 @@ class NodeTransport:
                     token_of_voucher(self.store, correction.voucher)
                 else:
                     await self._authorizer.authenticate(token)
-            except (Forbidden, Unauthorized):
+            except Forbidden, Unauthorized:
                 await corrections.keep_hold(self._registry, correction, self._agent.name, self._agent.address)
                 raise
         return await corrections.apply(self._registry, correction, self._caller, acl.FULL, self._agent.address)

@@ -14,7 +14,7 @@ import contextlib
 import logging
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 from msgspec.structs import replace
@@ -45,8 +45,6 @@ RESPONSE_TIMEOUT_S: Final = 3.0
 FETCH_TIMEOUT_S: Final = 60.0
 _AUDITED: Final = {"begin": "rotation started", "finish": "rotated"}
 _REVOKED: Final = "revoked the join tokens, which pin the old CA; `discovery tokens join` prints new ones"
-
-_T = TypeVar("_T")
 
 
 class _Order(msgspec.Struct, frozen=True):
@@ -102,13 +100,13 @@ class Rotator:
     async def _activate(self, credential: Credential) -> None:
         await self._certificates.activate(credential, self._raft.transport, self._reloaders)
 
-    def _serve(self, kind: str, type: type[_T], handler: Callable[[str, _T], Awaitable[object]]) -> None:
+    def _serve[T](self, kind: str, type: type[T], handler: Callable[[str, T], Awaitable[object]]) -> None:
         async def handle(peer: str, payload: bytes) -> bytes:
             return msgspec.msgpack.encode(await handler(peer, _decode(payload, type)))
 
         self._raft.on_request(kind, handle)
 
-    async def _ask(self, node: str, kind: str, request: object, type: type[_T], timeout_s: float) -> _T:
+    async def _ask[T](self, node: str, kind: str, request: object, type: type[T], timeout_s: float) -> T:
         # a request to this node has no timeout of its own, and must not be canceled halfway
         response = self._raft.request(node, kind, msgspec.msgpack.encode(request), timeout_s)
         response.add_done_callback(lambda done: done.cancelled() or done.exception())
@@ -324,7 +322,7 @@ class Rotator:
         return await asyncio.to_thread(compute, function, self._private_key, *arguments)
 
 
-def _decode(payload: bytes, type: type[_T]) -> _T:
+def _decode[T](payload: bytes, type: type[T]) -> T:
     try:
         return msgspec.msgpack.decode(payload, type=type)
     except msgspec.MsgspecError as error:

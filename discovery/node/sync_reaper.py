@@ -115,7 +115,7 @@ class SyncReaper(LeaderLoop):
         spec = _with_managed(stored.spec, settings)
         try:
             result = await self._registry.write(SetService(spec, stored.mod_revision), actor=ACTOR)
-        except (errors.Conflict, errors.InvalidInput, errors.TooLarge):  # the remaining claims cannot be applied
+        except errors.Conflict, errors.InvalidInput, errors.TooLarge:  # the remaining claims cannot be applied
             spec = _with_managed(stored.spec, ManagedSettings())
             result = await self._registry.write(SetService(spec, stored.mod_revision), actor=ACTOR)
         if spec == model.Service(spec.namespace, spec.name):

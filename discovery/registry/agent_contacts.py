@@ -190,5 +190,5 @@ class AgentContacts:
         try:
             response = await self._raft.request(node, KIND, b"", EXCHANGE_TIMEOUT_S)
             return node, msgspec.msgpack.decode(response, type=NodeContacts)
-        except (RegistryError, msgspec.MsgspecError):
+        except RegistryError, msgspec.MsgspecError:
             return node, None

@@ -75,7 +75,7 @@ class NodeClock:
         started = self._monotonic()
         try:
             theirs = msgspec.msgpack.decode(await self._raft.request(peer, KIND, b"", TIMEOUT_S), type=float)
-        except (RegistryError, msgspec.MsgspecError):
+        except RegistryError, msgspec.MsgspecError:
             return None
         now, wall = self._monotonic(), self._wall()
         return wall - proven_offset_s(wall - (now - started), wall, theirs) - now

@@ -10,16 +10,13 @@ import weakref
 from collections import OrderedDict
 from collections.abc import Callable, Hashable
 from itertools import islice
-from typing import Final, Generic, Self, TypeVar
+from typing import Final, Self
 
 from discovery.errors import Compacted
 from discovery.store import Store
 
-K = TypeVar("K", bound=Hashable)
-V = TypeVar("V")
 
-
-class SizedCache(Generic[K, V]):
+class SizedCache[K: Hashable, V]:
     """The most recently used values, up to a total size in bytes.
 
     Args:

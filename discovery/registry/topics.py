@@ -8,7 +8,7 @@ restore starts a new history. :class:`TopicIndex` finds the subscribers that a c
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from discovery.model import Change
 from discovery.naming import sites
@@ -23,8 +23,6 @@ ANYTHING: Final[Topic] = ("anything",)
 CATALOG: Final[Topic] = ("catalog",)
 NOTHING: Final[Topic] = ("namespace", "")
 """A topic that never changes. It replaces one that the client may not read, whose index would reveal that it exists."""
-
-_Member = TypeVar("_Member")
 
 
 def namespace(name: str) -> Topic:
@@ -87,20 +85,20 @@ def index_of(store: Store, topic: Topic) -> int:
     return _INDEX[topic[0]](store, *topic[1:])
 
 
-class TopicIndex(Generic[_Member]):
+class TopicIndex[Member]:
     """Subscribers (``members``) by topic. A topic is removed with its last subscriber."""
 
     __slots__ = ("_prefix_lengths", "_site_topics", "members")
 
     def __init__(self) -> None:
-        self.members: dict[Topic, dict[_Member, None]] = {}
+        self.members: dict[Topic, dict[Member, None]] = {}
         self._prefix_lengths: dict[int, int] = {}
         self._site_topics: dict[Topic, None] = {}
 
     def __bool__(self) -> bool:
         return bool(self.members)
 
-    def add(self, topic: Topic, member: _Member) -> None:
+    def add(self, topic: Topic, member: Member) -> None:
         """Subscribe ``member`` to ``topic``. Subscribing twice has no further effect."""
         members = self.members.get(topic)
         if members is not None:
@@ -113,7 +111,7 @@ class TopicIndex(Generic[_Member]):
         elif topic[0] == "sites":
             self._site_topics[topic] = None
 
-    def discard(self, topic: Topic, member: _Member) -> None:
+    def discard(self, topic: Topic, member: Member) -> None:
         """Unsubscribe ``member`` from ``topic``, if it is subscribed."""
         members = self.members.get(topic)
         if members is None:
@@ -122,7 +120,7 @@ class TopicIndex(Generic[_Member]):
         if not members:
             self._drop(topic)
 
-    def pop(self, topic: Topic) -> dict[_Member, None]:
+    def pop(self, topic: Topic) -> dict[Member, None]:
         """Remove and return all subscribers of a topic."""
         members = self.members.get(topic)
         if members is None:

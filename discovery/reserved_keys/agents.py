@@ -184,7 +184,7 @@ def read_settings(value: bytes | None) -> ClusterSettings:
     """Decode the value of :data:`SETTINGS_KEY`. A missing or invalid value gives the defaults."""
     try:
         return ClusterSettings() if value is None else _decode_settings(value)
-    except (msgspec.MsgspecError, ValueError, RecursionError):
+    except msgspec.MsgspecError, ValueError, RecursionError:
         return ClusterSettings()
 
 

@@ -6,7 +6,7 @@ All records are JSON, so ``discovery kv get consul/…`` can print them. Their f
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import Annotated, Any, Final, Literal, TypeVar
+from typing import Annotated, Any, Final, Literal
 from uuid import UUID
 
 import msgspec
@@ -241,14 +241,12 @@ class QueryRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     ttl_text: str = ""
 
 
-_Record = TypeVar(
-    "_Record", NodeRecord, ServiceRecord, CheckRecord, SessionRecord, LockRecord, EventRecord, QueryRecord, Owner
-)
-_Versioned = TypeVar("_Versioned", NodeRecord, CheckRecord, SessionRecord)
 encode: Final = msgspec.json.Encoder(order="deterministic").encode
 
 
-def read(stored: KeyRecord, kind: type[_Versioned]) -> _Versioned | None:
+def read[Versioned: (NodeRecord, CheckRecord, SessionRecord)](
+    stored: KeyRecord, kind: type[Versioned]
+) -> Versioned | None:
     """Decode a record and fill in the revisions of its key."""
     record = decode(stored.value, kind)
     if record is None:

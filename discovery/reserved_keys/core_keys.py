@@ -7,7 +7,7 @@ than an operator's, and copies it to the edges.
 from __future__ import annotations
 
 import re
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -28,7 +28,6 @@ _ESCAPE_SEQUENCE: Final = re.compile(r"%(25|2F|00|2E)")
 _WEIGHT_MAX: Final = 65_535
 _YEAR_9999_MS: Final = 253_402_300_799_000
 _decode_intent: Final = msgspec.json.Decoder(Intent).decode
-_Record = TypeVar("_Record")
 
 
 def covers_consul_kv(prefix: str) -> bool:
@@ -65,11 +64,11 @@ def parts(key: str, prefix: str) -> list[str]:
     return list(map(unescape, key.removeprefix(prefix).split("/")))
 
 
-def decode(value: bytes, kind: type[_Record]) -> _Record | None:
+def decode[Record](value: bytes, kind: type[Record]) -> Record | None:
     """Decode a record, or return ``None`` if it is invalid. Clients of ``/api/v1`` can write anything to a key."""
     try:
         return msgspec.json.decode(value, type=kind)
-    except (msgspec.MsgspecError, ValueError, RecursionError):
+    except msgspec.MsgspecError, ValueError, RecursionError:
         return None
 
 
@@ -77,7 +76,7 @@ def read_intent(value: bytes) -> Intent:
     """Decode a value below :data:`HOLDS`. A log can hold any value there, and that must not stop ``apply``."""
     try:
         intent = _decode_intent(value)
-    except (msgspec.MsgspecError, ValueError, RecursionError):
+    except msgspec.MsgspecError, ValueError, RecursionError:
         return NO_INTENT
     has_valid_weight = 0 <= intent.weight <= _WEIGHT_MAX
     has_valid_time = 0 <= intent.since_ms <= _YEAR_9999_MS

@@ -58,7 +58,7 @@ def read(record: KeyRecord) -> KVEntry:
     revisions = record.create_revision, record.mod_revision
     try:
         header = _decode(line) if separator else None
-    except (msgspec.MsgspecError, ValueError, RecursionError):
+    except msgspec.MsgspecError, ValueError, RecursionError:
         header = None
     if header is None or not (0 <= header.flags <= _FLAGS_MAX and 0 <= header.lock_index <= _LOCK_INDEX_MAX):
         return KVEntry(record.value, create=revisions[0], modify=revisions[1])

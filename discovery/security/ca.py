@@ -182,7 +182,7 @@ def is_issued_by(pem: bytes, authority: Pair) -> bool:
     """Return whether the CA signed the first certificate in a PEM file, whatever its dates."""
     try:
         x509.load_pem_x509_certificate(pem).verify_directly_issued_by(x509.load_pem_x509_certificate(authority.cert))
-    except (ValueError, TypeError, InvalidSignature):
+    except ValueError, TypeError, InvalidSignature:
         return False
     return True
 

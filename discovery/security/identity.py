@@ -111,7 +111,7 @@ def sign(issuer: Issuer, ca_key: str, csr: str, id: str, host: str, valid_s: flo
     public, root = _requested_key(csr), x509.load_pem_x509_certificate(issuer.ca.encode())
     try:
         key = serialization.load_pem_private_key(ca_key.encode(), password=None)
-    except (ValueError, TypeError, UnsupportedAlgorithm):
+    except ValueError, TypeError, UnsupportedAlgorithm:
         key = None
     if not isinstance(key, ec.EllipticCurvePrivateKey) or key.public_key() != root.public_key():
         raise Unavailable("this node's CA key is being replaced or is damaged; retry, or try another node")
@@ -153,6 +153,6 @@ def _requested_key(csr: str) -> EllipticCurvePublicKey:
             fault = "is not signed with its own key"
         else:
             return key
-    except (ValueError, UnsupportedAlgorithm, x509.InvalidVersion):
+    except ValueError, UnsupportedAlgorithm, x509.InvalidVersion:
         fault = "is not a certificate request in PEM format"
     raise InvalidInput(f"csr {fault}; create one with `{_CSR_COMMAND}`")

@@ -74,5 +74,5 @@ class Channel:
         """Handle one line. An invalid message must not crash the supervisor."""
         try:
             self._on_message(json.loads(line))
-        except (ValueError, KeyError, TypeError, AttributeError):
+        except ValueError, KeyError, TypeError, AttributeError:
             logger.exception("internal error: ignoring an invalid control message from the node process")

@@ -23,7 +23,7 @@ def decode(data: bytes) -> dict[str, Any]:
     """Return the members of a JSON object. Invalid UTF-8 becomes U+FFFD."""
     try:
         value = msgspec.json.decode(data.decode("utf-8-sig", "replace"))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise InvalidRecord("the value is not valid JSON") from None
     if not isinstance(value, dict):
         raise InvalidRecord("the value is not a JSON object")

@@ -5,24 +5,20 @@ A field that is a dictionary travels as its changed entries. Every other field t
 
 from __future__ import annotations
 
-from typing import Generic, TypeVar
-
 import msgspec
 from msgspec.structs import asdict, replace
 
 from discovery.mappings import changed_keys
 
-T = TypeVar("T", bound=msgspec.Struct)
 
-
-class Difference(msgspec.Struct, Generic[T], frozen=True, array_like=True):
+class Difference[T: msgspec.Struct](msgspec.Struct, frozen=True, array_like=True):
     """A record without the entries that have stayed the same, and the keys that each of its dictionaries has lost."""
 
     changed: T
     removed: dict[str, list[str]] = {}
 
 
-def difference(before: T | None, after: T) -> Difference[T]:
+def difference[T: msgspec.Struct](before: T | None, after: T) -> Difference[T]:
     """Return the change from one record to another. Without a previous record, that is the whole."""
     changed, removed = {}, {}
     for field, old in asdict(before).items() if before is not None else ():
@@ -34,7 +30,7 @@ def difference(before: T | None, after: T) -> Difference[T]:
     return Difference(replace(after, **changed), removed)
 
 
-def patched(before: T | None, change: Difference[T]) -> T:
+def patched[T: msgspec.Struct](before: T | None, change: Difference[T]) -> T:
     """Return the record after a change. The entries that have not changed stay the same objects."""
     fields = {}
     for field in change.removed.keys() & change.changed.__struct_fields__:  # a later release may have more

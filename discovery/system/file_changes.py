@@ -35,7 +35,7 @@ def version(path: UserPath | bytes) -> Version | None:
     """Return the version of a file, or ``None`` if it is missing or out of reach."""
     try:
         stat = os.stat(path)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     return Version(stat.st_size, stat.st_ino, stat.st_mtime_ns, stat.st_ctime_ns)
 

@@ -65,7 +65,7 @@ def has_address(address: str) -> bool:
     try:
         with socket.socket(family, socket.SOCK_DGRAM) as probe:
             probe.bind(socket.getaddrinfo(address, 0, family, flags=socket.AI_NUMERICHOST)[0][4])  # keeps a %zone
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
     return True
 
@@ -74,7 +74,7 @@ def route_source(host: str, port: int) -> str | None:
     """Return the local address used to reach a host, or ``None`` if there is no route. Blocks to resolve a name."""
     try:
         targets = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return None
     for family, kind, protocol, _, target in targets:
         try:

@@ -6,13 +6,12 @@ import asyncio
 import contextlib
 import threading
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from typing import TypeAlias
 
 from aiohttp import web
 
 from discovery.syntax import inputs
 
-Handler: TypeAlias = Callable[[web.Request], Awaitable[web.StreamResponse]]
+type Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
 async def listen(address: str, metrics: Callable[[], bytes], routes: Mapping[str, Handler]) -> web.AppRunner:

@@ -52,7 +52,7 @@ def is_journal(stream: TextIO) -> bool:
     """Compare the stream with ``JOURNAL_STREAM``, which a process with redirected output also inherits."""
     try:
         status = os.fstat(stream.fileno())
-    except (AttributeError, OSError, ValueError):  # it is absent, closed or not a file
+    except AttributeError, OSError, ValueError:  # it is absent, closed or not a file
         return False
     return os.environ.get("JOURNAL_STREAM") == f"{status.st_dev}:{status.st_ino}"
 

@@ -134,7 +134,7 @@ def _describe(candidates: Sequence[Candidate]) -> str:
 def _has_interface(name: str) -> bool:
     try:
         return ":" not in name and socket.if_nametoindex(name) > 0  # Linux would ignore a colon and what follows
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 

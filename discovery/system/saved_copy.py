@@ -4,17 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from discovery.conditions import Condition, unsaved
 from discovery.system.state_file import StateFile
 
-T = TypeVar("T")
-
 RETRY_S: Final = 1.0
 
 
-class SavedCopy(Generic[T]):
+class SavedCopy[T]:
     """A record, at first the one in ``file``. ``what`` names it in :attr:`conditions`, which has the last failure."""
 
     def __init__(self, file: StateFile[T], what: str) -> None:

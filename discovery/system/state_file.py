@@ -5,16 +5,13 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable
 from pathlib import Path
-from typing import Generic, TypeVar
 
 import msgspec
 
 from discovery.system import atomic_file
 
-T = TypeVar("T")
 
-
-class StateFile(Generic[T]):
+class StateFile[T]:
     """The file at ``path``. While it is missing or damaged, ``value`` is the last good one, or else ``default``.
 
     Args:

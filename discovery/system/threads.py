@@ -6,9 +6,6 @@ import queue
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import TypeVar
-
-_Result = TypeVar("_Result")
 
 
 def run_each(action: Callable[[str], None], names: Iterable[str], timeout_s: float) -> None:
@@ -24,9 +21,9 @@ def run_each(action: Callable[[str], None], names: Iterable[str], timeout_s: flo
         thread.join(max(deadline - time.monotonic(), 0))
 
 
-def as_completed(action: Callable[[str], _Result], names: Sequence[str]) -> Iterator[_Result]:
+def as_completed[Result](action: Callable[[str], Result], names: Sequence[str]) -> Iterator[Result]:
     """Start ``action`` for all names now, and return the results as they arrive. The caller need not wait for all."""
-    finished: queue.SimpleQueue[tuple[_Result] | Exception] = queue.SimpleQueue()
+    finished: queue.SimpleQueue[tuple[Result] | Exception] = queue.SimpleQueue()
 
     def run(name: str) -> None:
         try:
@@ -34,7 +31,7 @@ def as_completed(action: Callable[[str], _Result], names: Sequence[str]) -> Iter
         except Exception as error:  # the caller's thread raises it
             finished.put(error)
 
-    def next_result() -> _Result:
+    def next_result() -> Result:
         outcome = finished.get()
         if isinstance(outcome, Exception):
             raise outcome

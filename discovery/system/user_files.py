@@ -51,7 +51,7 @@ def expand(path: UserPath) -> Path:
     """
     try:
         return Path(path).expanduser().absolute()
-    except (RuntimeError, ValueError):
+    except RuntimeError, ValueError:
         raise InvalidFile(path, "starts with ~, but that home directory is unknown; give the full path") from None
 
 

@@ -62,7 +62,7 @@ def of_agents(agents: Iterable[Mapping[str, Any]], own: Set[str]) -> Iterator[Na
             try:
                 address = ipaddress.ip_address(ip.strip("[]"))
                 server = NameServer(agent["name"], str(address), inputs.port(port), is_local)
-            except (ValueError, inputs.InvalidValue):
+            except ValueError, inputs.InvalidValue:
                 continue  # one host's report must not prevent the check of the others
             leads_here = address.is_loopback or server.ip in own
             leads_there = server.ip in host_addresses and not leads_here and not address.is_link_local

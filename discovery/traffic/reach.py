@@ -90,7 +90,7 @@ def from_header(text: str) -> Viewpoint | None:
             silent_peers=tuple(fields.get("silent_peers", ())),
             environment=fields.get("environment", ""),
         )
-    except (ValueError, LookupError, TypeError):
+    except ValueError, LookupError, TypeError:
         return None
 
 

@@ -30,7 +30,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence, Set
-from typing import Final, Generic, Literal, NamedTuple, Protocol, TypeVar
+from typing import Final, Literal, NamedTuple, Protocol
 
 from discovery import limits
 from discovery.naming import sites
@@ -106,9 +106,6 @@ class Candidate(Protocol):
         """Why it is suspect (:data:`discovery.model.Suspicion`), or an empty string."""
 
 
-C = TypeVar("C", bound=Candidate)
-
-
 class Position(NamedTuple):
     """The position of a client, which is that of the agent that it queries. An empty field matches no instance."""
 
@@ -180,7 +177,7 @@ class Decision(NamedTuple):
     steps: tuple[Step, ...]
 
 
-class Selection(NamedTuple, Generic[C]):
+class Selection[C: Candidate](NamedTuple):
     """A decision and the instances of each of its groups. An instance with two split tags is in both groups."""
 
     decision: Decision
@@ -253,7 +250,9 @@ def failover_step(site: str, *, stale: bool) -> Step:
     return Step("failover", f"No local instance is ready, so the client gets those of the site {site}.{note}")
 
 
-def select(candidates: Iterable[C], rules: Rules | None, position: Position, min_healthy_ppm: int = 0) -> Selection[C]:
+def select[C: Candidate](
+    candidates: Iterable[C], rules: Rules | None, position: Position, min_healthy_ppm: int = 0
+) -> Selection[C]:
     """Apply a policy. Without one, all candidates form one group. Each group keeps the order of the candidates."""
     profiled = [(profile(instance, rules, position), instance) for instance in candidates]
     decision = decide(Counter([key for key, _ in profiled]), rules, position, min_healthy_ppm)

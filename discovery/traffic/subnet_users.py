@@ -4,14 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from ipaddress import IPv4Network
-from typing import Final, Generic, TypeVar
-
-K = TypeVar("K")
+from typing import Final
 
 _AREA_BITS: Final = 16
 
 
-class SubnetUsers(Generic[K]):
+class SubnetUsers[K]:
     """The services whose plans depend on whether some IPv4 addresses lie in a container network."""
 
     def __init__(self) -> None:

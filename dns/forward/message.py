@@ -241,7 +241,7 @@ def read_path(packet: bytes) -> list[bytes]:
     try:
         opt = next((record for record in message.records(packet) if record.rtype == codes.OPT), None)
         options = {} if opt is None else edns_record.read_options(packet[opt.data_at : opt.end])
-    except (name.BadName, struct.error, edns_record.BadOptions):
+    except name.BadName, struct.error, edns_record.BadOptions:
         return []
     data = options.get(PATH_OPTION, b"")
     if len(data) % PATH_ID_BYTES:  # not written by a discovery server

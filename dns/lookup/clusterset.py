@@ -30,7 +30,7 @@ from discovery.dns.zone.instance import Addresses, PublishedInstance
 from discovery.dns.zone.mirrors import AllSites, fitting_target
 from discovery.dns.zone.origin import Origin
 from discovery.dns.zone.priority import PriorityRoundRobin
-from discovery.dns.zone.rotation import T, stride
+from discovery.dns.zone.rotation import stride
 from discovery.dns.zone.service import ServiceRoster
 from discovery.dns.zone.tag_index import Criteria
 from discovery.model import host_name
@@ -157,7 +157,7 @@ class _Service:
         rrset = RRSet(codes.SRV, ttl, list(data)[:count_max])
         return LookupResult(rrset=rrset, additional=additional, roster=self._dependency(rosters))
 
-    def _merge(
+    def _merge[T](
         self, sets: Sequence[PriorityRoundRobin[T]], rtype: int, select: Callable[[PriorityRoundRobin[T], int], list[T]]
     ) -> list[tuple[int, T]]:
         """Return the items of the next answer, each with the index of its set.

@@ -39,7 +39,7 @@ def evaluate(query: Instance, name: str, nodes: ServiceRoster | None) -> Selecti
     """
     try:
         (_, service), *pairs = _render(query, name)
-    except (TemplateError, RegexpError):
+    except TemplateError, RegexpError:
         return None
     nearest_n = sum(int(text) for kind, text in pairs if kind == "nearest_n")
     datacenters = [text for kind, text in pairs if kind == "datacenter"]

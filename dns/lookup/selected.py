@@ -14,7 +14,6 @@ from discovery.dns.protocol.sections import RRSet
 from discovery.dns.zone.catalog import ADDRESS_TYPES
 from discovery.dns.zone.instance import PublishedInstance
 from discovery.dns.zone.plan import AnswerPlan, Group
-from discovery.dns.zone.rotation import T
 from discovery.dns.zone.selector import Pool, Ports
 from discovery.dns.zone.service import ServiceRoster
 from discovery.dns.zone.settings import DnsSettings
@@ -99,7 +98,7 @@ def _from_plan(
     return next_answer(roster, plan, build)
 
 
-def next_answer(
+def next_answer[T](
     roster: ServiceRoster, plan: AnswerPlan[T], build: Callable[[Group[T], list[T]], tuple[RRSet, list[RRSet]]]
 ) -> LookupResult:
     """Return the plan's next answer. ``build`` returns the answer and the additional section for some items."""

@@ -206,7 +206,7 @@ class TsigHandler:
                 return None
             signer = self._keys.verify(record, now_s)
         # handle_rejected accepted this signature a moment ago, so this is rare; drop the message
-        except (tsig.MalformedTsig, tsig.VerificationFailed):
+        except tsig.MalformedTsig, tsig.VerificationFailed:
             return None
         if not self._may_write(signer):
             return None
@@ -333,6 +333,6 @@ def _ixfr_serial(message: bytes, question_bytes: int) -> int | None:
         rtype, _, _, _ = struct.unpack_from("!HHIH", message, offset)
         offset = name.skip(message, name.skip(message, offset + 10))
         (serial,) = struct.unpack_from("!I", message, offset)
-    except (name.BadName, struct.error):
+    except name.BadName, struct.error:
         return None
     return int(serial) if rtype == codes.SOA else None

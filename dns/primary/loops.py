@@ -84,7 +84,7 @@ class _Graph:
         self._looped: dict[bytes, set[bytes]] = {}  # by owner, the names that it has been in a loop with
         self._replaced: dict[bytes, Addresses] = {}
 
-    def add(self, key: ServiceKey, state: ServiceState) -> Generator[None, None, None]:
+    def add(self, key: ServiceKey, state: ServiceState) -> Generator[None]:
         """Add the aliases and CNAMEs of a service."""
         for alias in records.transferred_aliases(self._origin, state.settings):
             self._aliases.add(alias, key)
@@ -122,7 +122,7 @@ class _Graph:
         target = self._cnames[owner].target if replaced is None else records.cname_target(replaced)
         return None if target is None else self._without_alias(target)
 
-    def _break(self, loop: set[bytes]) -> Generator[None, None, None]:
+    def _break(self, loop: set[bytes]) -> Generator[None]:
         """Give each name in a loop its way out. That may form another loop, but never the same one again."""
         exits = {}
         for owner in loop:

@@ -136,7 +136,7 @@ def read(message: bytes, zone: Labels) -> Request:
         if prerequisites + updates > limits.DNS_UPDATE_RECORDS_MAX:
             raise UpdateRefused(f"it has more than {limits.DNS_UPDATE_RECORDS_MAX} records")
         records = [_read_record(buffer) for _ in range(prerequisites + updates)]
-    except (dnslib.DNSError, dnslib.BufferError, IndexError, name.BadName):
+    except dnslib.DNSError, dnslib.BufferError, IndexError, name.BadName:
         raise UpdateRejected(codes.FORMERR) from None
     if any(record.labels[-len(zone) :] != zone for record in records):
         raise UpdateRejected(codes.NOTZONE)

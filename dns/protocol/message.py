@@ -96,7 +96,7 @@ def parse_query(packet: bytes) -> Query | None:
     try:
         labels, offset = name.read(packet, HEADER_BYTES)
         rtype, rclass = _QUESTION.unpack_from(packet, offset)
-    except (name.BadName, struct.error):
+    except name.BadName, struct.error:
         raise QueryRejected(codes.FORMERR) from None
     offset += _QUESTION.size
     rclass = codes.IN if rclass == codes.ANY else rclass  # RFC 1035 section 3.2.5; only IN has records
@@ -134,7 +134,7 @@ def _read_records(packet: bytes, offset: int, authorities: int, additional: int,
         try:
             offset = name.skip(packet, offset)
             rtype, rclass, ttl, length = RR_HEADER.unpack_from(packet, offset)
-        except (name.BadName, struct.error):
+        except name.BadName, struct.error:
             raise QueryRejected(codes.FORMERR) from None
         offset += RR_HEADER.size + length
         if offset > len(packet):
@@ -207,7 +207,7 @@ def find_opt(packet: bytes) -> Edns | None:
             offset += RR_HEADER.size + length
             if rtype == codes.OPT and not packet[start] and offset <= len(packet):
                 return edns.read(rclass, ttl, packet[offset - length : offset])
-    except (name.BadName, struct.error, edns.BadOptions):
+    except name.BadName, struct.error, edns.BadOptions:
         return None
     return None
 

@@ -173,5 +173,5 @@ def _is_signed(packet: bytes) -> bool:
     """Return whether a message has a TSIG record. No cache holds one, so it is verified before it gets any data."""
     try:
         return any(record.rtype == codes.TSIG for record in message.records(packet))
-    except (name.BadName, struct.error):
+    except name.BadName, struct.error:
         return False

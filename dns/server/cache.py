@@ -31,7 +31,7 @@ from discovery.dns.protocol.message import Query
 from discovery.dns.protocol.name import TAG_LABEL
 from discovery.dns.zone.instance import ENTIRE_SERVICE, Dependency
 from discovery.dns.zone.plan import AnswerPlan, Group
-from discovery.dns.zone.rotation import SMALL_SET_MAX, T
+from discovery.dns.zone.rotation import SMALL_SET_MAX
 from discovery.dns.zone.service import ServiceRoster
 
 ROTATIONS_MAX: Final = SMALL_SET_MAX
@@ -100,7 +100,7 @@ def set_size(records: int, max_answers: int) -> int:
     return records if records < max_answers else max(records, ROTATIONS_MAX + 1)
 
 
-def cookie_reserve(plan: AnswerPlan[T], opt: bytes) -> int:
+def cookie_reserve[T](plan: AnswerPlan[T], opt: bytes) -> int:
     """Return the bytes that the cached responses of a plan must leave free for a cookie.
 
     A response without room for the cookie is replaced by the plan's next one, which would favor the shorter groups.
@@ -190,7 +190,7 @@ class ResponseCache:
         self.ready[key] = _cycle(replies)
         self._add_to_index(key, roster, dependency, _POSITIVE_BYTES + _memory(replies))
 
-    def put_plan(
+    def put_plan[T](
         self,
         key: Key,
         roster: ServiceRoster,

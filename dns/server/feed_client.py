@@ -16,7 +16,7 @@ import os
 import socket
 from collections import defaultdict, deque
 from collections.abc import Callable, Generator, Iterator, Sequence
-from typing import Final, TypeVarTuple
+from typing import Final
 
 from discovery import limits
 from discovery.dns.protocol import codes
@@ -37,7 +37,6 @@ _BACKLOG_FRAMES: Final = 64  # the socket is not read while this many frames are
 _CHANGES_PER_STEP: Final = 8
 _DROPS_TOGETHER_MIN: Final = 8  # fewer removals from a service cost less one by one
 _OUT_BYTES_MAX: Final = 1024 * 1024
-_Arguments = TypeVarTuple("_Arguments")
 
 
 class FeedClient:
@@ -382,7 +381,7 @@ class FeedClient:
             self._change_zone(Zone.end_override, key)
             yield
 
-    def _change_zone(self, change: Callable[[Zone, *_Arguments], None], *arguments: *_Arguments) -> None:
+    def _change_zone[*Arguments](self, change: Callable[[Zone, *Arguments], None], *arguments: *Arguments) -> None:
         """Apply a change to the zone being served, if there is one."""
         if (zone := self._zone) is not None:
             origin, networks = zone.origin, zone.networks

@@ -24,7 +24,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Container, Iterable, Sequence
 from functools import partial
-from typing import Any, Final, NamedTuple, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol
 
 from msgspec.structs import replace
 
@@ -52,7 +52,6 @@ logger: Final = logging.getLogger(__name__)
 
 _VERSION_NAMES: Final = frozenset({(b"version", b"bind"), (b"version", b"server")})
 _NODE_NAMES: Final = frozenset({(b"id", b"server"), (b"hostname", b"bind")})
-_Address = TypeVar("_Address")
 _NAME_AT: Final = message.HEADER_BYTES - 2  # this and the next three offsets are relative to the end of the ID
 _RCODE_AT: Final = 1
 _NSCOUNT_AT: Final = 6
@@ -223,7 +222,7 @@ class Responder:
             self._cache.clear()
             self._fast_path.clear()
 
-    def serve(self, batch: Iterable[tuple[bytes, _Address]]) -> list[tuple[bytes, _Address]]:
+    def serve[Address](self, batch: Iterable[tuple[bytes, Address]]) -> list[tuple[bytes, Address]]:
         """Return the responses to a batch of datagrams, each with its destination. Never raises."""
         replies = []
         self._address_of = packed_address

@@ -225,7 +225,7 @@ class Connection:
         """Run ``step``, and close this connection if it fails. Never raises."""
         try:
             step()
-        except (OSError, ValueError):  # reset by the client, or input that is not DNS
+        except OSError, ValueError:  # reset by the client, or input that is not DNS
             self.close()
         except Exception:
             self._server.log_internal_error(self.client)

@@ -15,10 +15,10 @@ from bisect import bisect
 from collections.abc import Callable, Iterator, Sequence
 from itertools import accumulate, chain, count, groupby, repeat
 from operator import and_, attrgetter
-from typing import Final, Generic, NamedTuple
+from typing import Final, NamedTuple
 
 from discovery.dns.zone.instance import PublishedInstance
-from discovery.dns.zone.rotation import SMALL_SET_MAX, RoundRobin, T, stride
+from discovery.dns.zone.rotation import SMALL_SET_MAX, RoundRobin, stride
 from discovery.traffic.selection import effective_weights
 
 _RANGE: Final = 2**30  # of a sequence; smaller integers are faster in CPython
@@ -33,7 +33,7 @@ _ADDRESS_ANSWER_COST: Final = 2
 _PRIORITY: Final = attrgetter("priority")
 
 
-class Part(NamedTuple, Generic[T]):
+class Part[T](NamedTuple):
     """The instances of a group that have the same priority and weight, and equally many items.
 
     An *item* is an address record, a host name or an instance, depending on the query type.
@@ -66,7 +66,7 @@ def _draws(weights: Sequence[float], points: Iterator[int]) -> Iterator[int]:
     return map(bisect, repeat(_bounds(weights)), points)
 
 
-class _Ring(Generic[T]):
+class _Ring[T]:
     """The items of several parts as one rotation. Large parts are not copied, so they must not change."""
 
     __slots__ = ("_ends", "_lists", "size")
@@ -94,7 +94,7 @@ class _Ring(Generic[T]):
         return list(chosen)[:count_max]
 
 
-class Group(Generic[T]):
+class Group[T]:
     """The items of one group, and the order of its answers.
 
     Args:
@@ -247,7 +247,7 @@ class Group(Generic[T]):
         return [first, *items]
 
 
-class AnswerPlan(Generic[T]):
+class AnswerPlan[T]:
     """The groups that answer one query, and the order in which they take turns.
 
     Args:

@@ -7,12 +7,12 @@ from collections.abc import Iterable
 from operator import itemgetter
 from typing import Final
 
-from discovery.dns.zone.rotation import RoundRobin, T
+from discovery.dns.zone.rotation import RoundRobin
 
 _PRIORITY: Final = itemgetter(0)
 
 
-class PriorityRoundRobin(RoundRobin[T]):
+class PriorityRoundRobin[T](RoundRobin[T]):
     """A :class:`RoundRobin` with an additional round-robin set, or tier, for each priority.
 
     Most sets have a single priority and need no tiers. The tiers are built when a second priority first appears, and

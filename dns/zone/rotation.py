@@ -9,9 +9,8 @@ from __future__ import annotations
 from collections.abc import Hashable, Iterator, Sequence
 from functools import lru_cache
 from math import gcd
-from typing import Final, Generic, TypeVar
+from typing import Final
 
-T = TypeVar("T", bound=Hashable)
 LINEAR_SEARCH_MAX: Final = 8  # up to this size a list search is as fast as a dictionary and uses less memory
 SMALL_SET_MAX: Final = 8  # up to this size the response cache holds every rotation (discovery.dns.server.cache)
 _GOLDEN: Final = 0.6180339887  # multiples of the golden ratio spread evenly around a circle
@@ -69,7 +68,7 @@ def stride(size: int) -> int:
     return step
 
 
-class RoundRobin(Generic[T]):
+class RoundRobin[T: Hashable]:
     """A multiset whose distinct elements are returned in rotation.
 
     Equal elements, such as two instances with one address, make one record (RFC 2181 section 5). Removal moves the last

@@ -271,7 +271,7 @@ async def _heartbeat(http: aiohttp.ClientSession, url: str) -> int:
     try:
         async with http.put(url + "/heartbeat", timeout=HTTP_TIMEOUT) as response:
             return response.status
-    except (aiohttp.ClientError, TimeoutError, OSError):
+    except aiohttp.ClientError, TimeoutError, OSError:
         return 0
 
 

@@ -194,7 +194,7 @@ async def status(http: aiohttp.ClientSession, method: str, url: str, body: objec
     try:
         async with http.request(method, url, json=body) as response:
             return response.status
-    except (TimeoutError, aiohttp.ClientError):
+    except TimeoutError, aiohttp.ClientError:
         return 0
 
 

@@ -73,7 +73,7 @@ def direct_greeting(host, server, certificate=None, key=None, name=None):
         try:
             with context.wrap_socket(sock, server_hostname=name) as tls:
                 return tls.recv(100)
-        except (ssl.SSLError, ConnectionError):
+        except ssl.SSLError, ConnectionError:
             return b""
 
 

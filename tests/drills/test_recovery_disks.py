@@ -94,7 +94,7 @@ def write_until_refused(node: Node) -> dict[str, bytes]:
         key, value = f"full{number}", bytes([number]) * 20_000
         try:
             status = node.request("PUT", f"kv/{key}", value).status
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             break
         if status != 200:
             assert status in (503, 504)

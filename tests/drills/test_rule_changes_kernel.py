@@ -34,7 +34,7 @@ def some(rng, choices):
 
 def with_groups(rng, host):
     addresses = [host.block.replace("0/24", str(position)) for position in rng.sample(range(100, 104), len(GROUPS))]
-    return replace(host, group_addresses=tuple(some(rng, map(GroupAddress, addresses, GROUPS))))
+    return replace(host, group_addresses=tuple(some(rng, map(GroupAddress, addresses, GROUPS, strict=False))))
 
 
 def random_target(rng, position):

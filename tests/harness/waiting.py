@@ -6,17 +6,16 @@ import asyncio
 import http.client
 import time
 from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import Final
 
 POLL_S: Final = 0.02
 POLL_S_MAX: Final = 0.3
 HOLD_POLL_S: Final = 0.1
-_T = TypeVar("_T")
 
 
-def eventually(
-    attempt: Callable[[], _T], timeout_s: float = 30.0, what: str = "the condition", *, poll_s: float = POLL_S
-) -> _T:
+def eventually[T](
+    attempt: Callable[[], T], timeout_s: float = 30.0, what: str = "the condition", *, poll_s: float = POLL_S
+) -> T:
     """Call ``attempt`` until it returns a true value, and return that value.
 
     A test that measures how long the wait takes passes a shorter ``poll_s``.
@@ -38,7 +37,7 @@ def eventually(
     raise TimeoutError(f"timed out after {timeout_s:.1f} s waiting for {what}; last result: {last!r}")
 
 
-async def until(condition: Callable[[], _T], timeout_s: float = 60.0, what: str = "the condition") -> _T:
+async def until[T](condition: Callable[[], T], timeout_s: float = 60.0, what: str = "the condition") -> T:
     """Let the event loop run until ``condition`` returns a true value, and return that value.
 
     The first checks follow every turn of the loop, so a test can act between two steps of a task. Later ones are rarer.

@@ -137,7 +137,7 @@ def test_client_at_its_limit_loses_its_longest_idle_connection(worker: DnsWorker
         try:
             sock.sendall(framed(query_packet(WEB, ident=1)))
             return ids(sock, 1) == [1]
-        except (OSError, EOFError):
+        except OSError, EOFError:
             return False
 
     with contextlib.ExitStack() as stack:

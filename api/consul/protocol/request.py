@@ -15,7 +15,7 @@ import contextlib
 import re
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from urllib.parse import unquote_plus
 
 import msgspec
@@ -70,8 +70,6 @@ _encode: Final = msgspec.json.Encoder().encode
 
 
 Envelope = tuple[Mapping[str, object], str] | None
-Version = TypeVar("Version")
-Result = TypeVar("Result")
 
 
 class ConsulRequest:
@@ -251,7 +249,7 @@ class ConsulRequest:
         self.shared = await call.app.coalescer.admit(call.request, self._coalescing_key, woken)
         call.app.recheck_token(call)
 
-    async def wait_until_differs(
+    async def wait_until_differs[Version, Result](
         self, known: object, read: Callable[[], tuple[Version, Result]], *watched: Topic
     ) -> tuple[Version, Result]:
         """Call ``read`` until the version that it returns differs from ``known`` or the wait times out.
@@ -403,10 +401,9 @@ def _wrap(body: bytes, envelope: Envelope) -> bytes:
     return body if envelope is None else b"%b,%b:%b}" % (_encode(envelope[0])[:-1], _encode(envelope[1]), body)
 
 
-Item = TypeVar("Item", bound=Mapping[str, Any])
-
-
-def filter_items(predicate: Callable[[Item], bool], items: Iterable[Item | None]) -> Iterator[Item | None]:
+def filter_items[Item: Mapping[str, Any]](
+    predicate: Callable[[Item], bool], items: Iterable[Item | None]
+) -> Iterator[Item | None]:
     """Replace the items that do not match with ``None``, so that a long scan can still yield."""
     return (item if item is not None and predicate(item) else None for item in items)
 

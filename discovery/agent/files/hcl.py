@@ -134,7 +134,7 @@ class _Parser:
         text = self._token["string"][1:-1]
         try:
             return _ESCAPE.sub(_unescape, text.encode()).decode() if "\\" in text else text
-        except (ValueError, KeyError, OverflowError):
+        except ValueError, KeyError, OverflowError:
             raise self._error("unknown escape sequence; write a backslash as \\\\") from None
 
 

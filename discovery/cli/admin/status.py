@@ -353,7 +353,7 @@ def _readiness_failures(ready: Response) -> tuple[tuple[str, str], ...]:
         body = ready.json()
         errors = body.get("errors") or [{"field": "readyz", "rule": body.get("detail") or body.get("title")}]
         return tuple((str(error["field"]), str(error["rule"])) for error in errors)
-    except (ValueError, AttributeError, KeyError, TypeError):
+    except ValueError, AttributeError, KeyError, TypeError:
         return (("readyz", f"HTTP status {ready.status}"),)
 
 

@@ -147,7 +147,7 @@ def _no_leader_reason(node: Client) -> str:
         state = "the cluster has no leader" if cluster["history"] else "the cluster has not formed yet"
         unreachable = ", ".join(member["id"] for member in cluster["members"] if not member["alive"])
         return f"{state}; {cluster['node']} cannot reach {unreachable}" if unreachable else state
-    except (Unreachable, ValueError, KeyError, TypeError):
+    except Unreachable, ValueError, KeyError, TypeError:
         return ""
 
 

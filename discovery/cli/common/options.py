@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
 from http import HTTPStatus
 from pathlib import Path
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 import click
 
@@ -27,8 +27,6 @@ from discovery.security import client_tls
 from discovery.syntax import inputs
 from discovery.system import own_address, threads, user_files
 
-Callback = TypeVar("Callback", bound=Callable[..., Any])
-
 _SETTINGS: Final = "discovery.settings"
 _CREDENTIALS: Final = "discovery.credentials"
 _JWT_FILE: Final = "discovery.jwt_file"
@@ -36,7 +34,7 @@ LOGIN_WAIT_S: Final = 3.0  # for each server, before a daemon starts without a t
 COMPLETION_TIMEOUT_S: Final = 1.0
 
 
-def combined(*decorators: Callable[[Any], Any]) -> Callable[[Callback], Callback]:
+def combined[Callback: Callable[..., Any]](*decorators: Callable[[Any], Any]) -> Callable[[Callback], Callback]:
     """Return one decorator that adds several options, which the help lists in this order."""
 
     def decorate(command: Callback) -> Callback:
@@ -59,13 +57,15 @@ def _seconds_or_none(text: str) -> float | str:
     return "none" if text.strip().lower() == "none" else seconds(text)
 
 
-def duration(*names: str, none: bool = False, **settings: Any) -> Callable[[Callback], Callback]:
+def duration[Callback: Callable[..., Any]](
+    *names: str, none: bool = False, **settings: Any
+) -> Callable[[Callback], Callback]:
     """Return an option in :func:`seconds`. With ``none``, it also takes that word. The help shows any default."""
     kind = _seconds_or_none if none else seconds
     return click.option(*names, type=kind, metavar="TIME", show_default="default" in settings, **settings)
 
 
-def number(
+def number[Callback: Callable[..., Any]](
     *names: str, bounds: tuple[int, int | None] | None = None, **settings: Any
 ) -> Callable[[Callback], Callback]:
     """Return an option whose value is an integer. The help shows its bounds and its default, if it has them."""
@@ -114,12 +114,12 @@ class UserPath(click.Path):
             self.fail(str(error), param, ctx)
 
 
-def file(*names: str, help: str, **checks: Any) -> Callable[[Callback], Callback]:
+def file[Callback: Callable[..., Any]](*names: str, help: str, **checks: Any) -> Callable[[Callback], Callback]:
     """Return an option whose value is the ``Path`` of a file. ``checks`` are those of :class:`click.Path`."""
     return click.option(*names, type=UserPath(path_type=Path, **checks), metavar="FILE", help=help)
 
 
-def directory(*names: str, **settings: Any) -> Callable[[Callback], Callback]:
+def directory[Callback: Callable[..., Any]](*names: str, **settings: Any) -> Callable[[Callback], Callback]:
     """Return an option whose value is the ``Path`` of a directory, which need not exist."""
     return click.option(*names, type=UserPath(path_type=Path, file_okay=False), metavar="DIR", **settings)
 
@@ -195,7 +195,7 @@ yes = click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmatio
 json_flag = click.option("--json", "as_json", is_flag=True, help="Print the result and errors as JSON")
 
 
-def servers(command: Callback) -> Callback:
+def servers[Callback: Callable[..., Any]](command: Callback) -> Callback:
     """Add ``--server``, ``--ca-file`` and the options for a token. The command receives ``servers`` and ``token``.
 
     The environment and the client profile supply what the flags do not. If the command raises :class:`Unreachable`,
@@ -204,7 +204,7 @@ def servers(command: Callback) -> Callback:
     return _connection_options(command, "token")
 
 
-def servers_with_token_file(command: Callback) -> Callback:
+def servers_with_token_file[Callback: Callable[..., Any]](command: Callback) -> Callback:
     """Like :func:`servers`, for a process that may outlive its token. It receives ``token_file`` instead.
 
     If that is ``None``, the command must use :func:`credentials`.
@@ -212,7 +212,7 @@ def servers_with_token_file(command: Callback) -> Callback:
     return _connection_options(command, "token_file")
 
 
-def client(command: Callback) -> Callback:
+def client[Callback: Callable[..., Any]](command: Callback) -> Callback:
     """Add the options of a short-lived client command: those of :func:`servers`, ``--timeout`` and ``--json``.
 
     The command receives ``client`` and ``as_json``.
@@ -238,7 +238,7 @@ def connection_settings() -> profile.ConnectionSettings:
     return cast(profile.ConnectionSettings, click.get_current_context().meta[_SETTINGS])
 
 
-def _connection_options(command: Callback, token_parameter: str) -> Callback:
+def _connection_options[Callback: Callable[..., Any]](command: Callback, token_parameter: str) -> Callback:
     @functools.wraps(command)
     def with_settings(*args: Any, **values: Any) -> Any:
         context = click.get_current_context()

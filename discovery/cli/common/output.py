@@ -79,7 +79,7 @@ def table(headings: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
     def pad(cell: str, heading: str, width: int) -> str:
         return (colored(cell) if heading in _STATUS_HEADINGS else cell) + " " * (width - len(cell))
 
-    lines = ("  ".join(map(pad, row, headings, widths)) for row in cells)
+    lines = ("  ".join(map(pad, row, headings, widths, strict=False)) for row in cells)
     return "\n".join(line.rstrip() for line in lines)
 
 

@@ -138,7 +138,7 @@ def _parse_entry(item: dict[str, Any], prefix: str) -> Entry:
         raise InvalidExport(f"flags must be an integer 0..{_FLAGS_MAX}")
     try:
         data = b"" if value is None else base64.b64decode("".join(value.split()), validate=True)
-    except (ValueError, AttributeError):
+    except ValueError, AttributeError:
         raise InvalidExport("value must be a string in base64") from None
     if len(data) > limits.VALUE_BYTES_MAX:
         raise InvalidExport(f"value must be at most {limits.VALUE_BYTES_MAX} bytes")

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from discovery.cli.setup.errors import SetupError
 from discovery.config.schema import Config
@@ -22,7 +22,6 @@ if TYPE_CHECKING:
 
 RESOLV_CONF_BYTES_MAX: Final = 64 * 1024  # the container can write that file
 STOPPED_MAX: Final = 50  # containers to inspect; an engine can have thousands, and Docker lists the newest first
-_Result = TypeVar("_Result")
 
 
 class NoEngine(SetupError):
@@ -66,16 +65,16 @@ async def _inspect_running(engine: Engine) -> list[Container]:
     return [each for each in inspected if each is not None and each.alive]
 
 
-def _ask(
+def _ask[Result](
     url: str,
-    question: Callable[[Engine], Awaitable[_Result]],
+    question: Callable[[Engine], Awaitable[Result]],
     *,
     may_start: bool = False,
     reads_variables: bool = False,
-) -> _Result:
+) -> Result:
     from discovery.containers.tracker.engine import Engine, EngineUnavailable
 
-    async def ask() -> _Result:
+    async def ask() -> Result:
         async with Engine(url, may_start=may_start, variables=reads_variables) as engine:
             return await question(engine)
 

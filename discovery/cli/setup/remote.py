@@ -61,7 +61,7 @@ def fetch_pinned_ca(token: JoinToken) -> tuple[str, str]:
             reason = client_tls.describe_error(error)
             if _may_be_filtered(error):
                 filtered.append(server)
-        except (ValueError, KeyError, TypeError, RecursionError):
+        except ValueError, KeyError, TypeError, RecursionError:
             reason = "the response is not from a node that accepts join tokens"
         reasons.append(f"  {printable(server)}: {printable(reason)}")
     hint = join_tokens.limitation(token) or _hint_for_unverified(token, filtered)

@@ -15,7 +15,6 @@ from typing import Final
 from discovery.client.adapters import hosts
 from discovery.client.adapters.router import Route
 from discovery.client.base import logger
-from discovery.client.protocol import T
 
 _route: Final[ContextVar[Route | None]] = ContextVar("route", default=None)
 
@@ -38,7 +37,7 @@ def route_to(host: str) -> Route | None:
     return None
 
 
-def transports(outermost: object, kind: type[T], method: str) -> list[T]:
+def transports[T](outermost: object, kind: type[T], method: str) -> list[T]:
     """Return the library's own transports among a layer and those in its attributes. Each layer has ``method``."""
     layers = [outermost]
     for layer in layers:  # the list grows

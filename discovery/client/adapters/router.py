@@ -6,17 +6,16 @@ import contextlib
 import functools
 import time
 from collections.abc import Callable, Generator, Iterable, Sequence
-from typing import Final, Protocol, TypeAlias, cast
+from typing import Final, Protocol, cast
 
 from discovery.client import base, errors
 from discovery.client.adapters import hosts
 from discovery.client.balancer import Balancer, Call
 from discovery.client.cache_state import CacheState
 from discovery.client.operations import SERVER_TIMEOUT_S, Operations
-from discovery.client.protocol import T
 from discovery.client.service_names import Service
 
-Waiting: TypeAlias = Generator[None, None, T]
+type Waiting[T] = Generator[None, None, T]
 """A computation that yields while a cache is not loaded yet. :func:`wait` or :func:`wait_async` runs it."""
 _POLL_S: Final = 0.005
 
@@ -158,7 +157,7 @@ def find_route(routers: Iterable[Router], host: str, timeout_s: float | None) ->
     return None
 
 
-def wait(waiting: Waiting[T]) -> T:
+def wait[T](waiting: Waiting[T]) -> T:
     """Block until a computation has ended, and return its result."""
     try:
         while True:
@@ -168,7 +167,7 @@ def wait(waiting: Waiting[T]) -> T:
         return cast(T, end.value)
 
 
-async def wait_async(waiting: Waiting[T]) -> T:
+async def wait_async[T](waiting: Waiting[T]) -> T:
     """Do the same as :func:`wait` without blocking the event loop."""
     import asyncio  # the blocking client does not load it
 

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from discovery import limits
 from discovery.containers.hooks.cni_protocol import ERR_INVALID_CONFIG, CniError
@@ -62,8 +62,6 @@ _NAMESPACE: Final = f"{labels.PREFIX}namespace"
 _SCALAR_KEYS: Final = ("namespace", "ttl", "weight", "priority", "dns_ttl", "service")
 _ARG_LABELS: Final = {"DISCOVERY_SERVICE": "service", "DISCOVERY_NAMESPACE": "namespace", "DISCOVERY_ID": "id"}
 
-Parsed = TypeVar("Parsed")
-
 
 class NetworkConfig(NamedTuple):
     """The plugin's settings that do not describe the instance."""
@@ -101,7 +99,7 @@ def directory(config: Mapping[str, Any]) -> str:
     return os.path.expanduser(path)
 
 
-def _parse(config: Mapping[str, Any], key: str, parser: Callable[[Any], Parsed], default: Parsed) -> Parsed:
+def _parse[Parsed](config: Mapping[str, Any], key: str, parser: Callable[[Any], Parsed], default: Parsed) -> Parsed:
     try:
         return default if config.get(key) is None else parser(config[key])
     except inputs.InvalidValue as error:

@@ -61,7 +61,7 @@ def _status_of_zombie(fd: int) -> int | None:
         (directory / "ns/pid").readlink()
         status = _stat_field(directory, 52)
         return status if _proc_directory(fd) == directory else None  # after reaping, the pid may have been reused
-    except (OSError, IndexError):
+    except OSError, IndexError:
         return None
 
 
@@ -95,7 +95,7 @@ def is_pid_reused(pid: int, id: str, started_at: str) -> bool:
         text = Path(f"/proc/{pid}/cgroup").read_text()
         process_start = _start_timestamp(pid)
         container_start = datetime.fromisoformat(started_at).timestamp()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
     is_later = process_start > container_start + PID_REUSE_MARGIN_S
     return is_later and id not in text and _CONTAINER_CGROUP.search(text) is not None
@@ -234,7 +234,7 @@ def is_local_engine(path: str) -> bool:
         status = {name: value.split() for name, _, value in (line.partition(":") for line in lines)}
         # NSpid has one entry for each PID namespace from ours down to the process's own (proc(5)).
         return _proc_is_ours() and " ".join(status["Name"]) in _ENGINE_PROGRAMS and status["NSpid"] == [str(pid)]
-    except (OSError, KeyError):
+    except OSError, KeyError:
         return False
 
 

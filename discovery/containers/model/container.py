@@ -359,7 +359,7 @@ def _checked_at(log: Any) -> float:
 def _timestamp(text: str) -> float:
     try:
         return datetime.fromisoformat(text).timestamp()
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return 0.0
 
 

@@ -123,7 +123,7 @@ class HangWatch:
     def _reading(self) -> Iterator[None]:
         try:
             yield
-        except (FileNotFoundError, ProcessLookupError):  # the container has just exited
+        except FileNotFoundError, ProcessLookupError:  # the container has just exited
             pass
         except OSError as error:
             self._error = error.strerror or str(error)

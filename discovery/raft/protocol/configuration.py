@@ -250,7 +250,7 @@ def embedded_entry(command: bytes) -> bytes:
     """Return the regular entry inside a membership entry, or empty bytes."""
     try:
         return _embedded_decoder.decode(memoryview(command)[1:]).entry
-    except (msgspec.MsgspecError, UnicodeDecodeError):
+    except msgspec.MsgspecError, UnicodeDecodeError:
         return b""
 
 

@@ -299,7 +299,7 @@ def _format_address(peername: Any) -> str:
 def _is_loopback(peername: Any) -> bool:
     try:
         address = ipaddress.ip_address(peername[0])
-    except (TypeError, ValueError, IndexError):
+    except TypeError, ValueError, IndexError:
         return False
     mapped = getattr(address, "ipv4_mapped", None)
     return bool((mapped or address).is_loopback)

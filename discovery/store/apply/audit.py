@@ -110,7 +110,7 @@ _decode_node: Final = msgspec.json.Decoder(_Node).decode
 def _edge_address(value: bytes | None) -> str | None:
     try:
         node = _Node() if value is None else _decode_node(value)
-    except (msgspec.MsgspecError, ValueError, RecursionError):
+    except msgspec.MsgspecError, ValueError, RecursionError:
         return None
     return node.address if node.role == "edge" and not node.left else None
 

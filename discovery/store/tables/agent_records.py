@@ -37,7 +37,7 @@ _decode: Final = msgspec.json.Decoder(_Record).decode
 def _read(value: bytes) -> _Record:
     try:
         return _decode(value)
-    except (msgspec.MsgspecError, ValueError, RecursionError):
+    except msgspec.MsgspecError, ValueError, RecursionError:
         return _Record()
 
 

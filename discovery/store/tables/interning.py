@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -17,10 +17,8 @@ from discovery.errors import FieldError
 from discovery.model import Checks, Event, Instance, Mirror, Port
 from discovery.validation import address_rules, health_rules, instance_rules, name_rules, number_rules
 
-T = TypeVar("T")
 
-
-class InternPool(Generic[T]):
+class InternPool[T]:
     """A pool of validated values. It keeps two generations, so that unused values are eventually dropped.
 
     Args:
@@ -108,10 +106,10 @@ class Interner:
     )
 
     def __init__(self, instances: Callable[[], int]) -> None:
-        def per_host(validate: Callable[[T], list[FieldError]]) -> InternPool[T]:
+        def per_host[T](validate: Callable[[T], list[FieldError]]) -> InternPool[T]:
             return InternPool(instances, validate, limits.SHARED_ADDRESSES_MAX)
 
-        def per_service(validate: Callable[[T], list[FieldError]], chars_max: int = 0) -> InternPool[T]:
+        def per_service[T](validate: Callable[[T], list[FieldError]], chars_max: int = 0) -> InternPool[T]:
             return InternPool(instances, validate, limits.SHARED_VALUES_MAX, chars_max)
 
         chars_max = limits.SHARED_VALUE_CHARS_MAX

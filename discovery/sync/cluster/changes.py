@@ -3,23 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 import msgspec
 
 from discovery.client.watch_cursor import Batch, WatchCursor
 
-T = TypeVar("T")
-T_contra = TypeVar("T_contra", contravariant=True)
 
-
-class Receiver(Protocol[T_contra]):
+class Receiver[T](Protocol):
     """A copy of a namespace, such as the engine's :class:`discovery.sync.engine.adapter.Sink`."""
 
-    def replace(self, entries: Iterable[T_contra]) -> None:
+    def replace(self, entries: Iterable[T]) -> None:
         """Replace all entries."""
 
-    def update(self, entries: Iterable[T_contra] = (), deleted: Iterable[str] = ()) -> None:
+    def update(self, entries: Iterable[T] = (), deleted: Iterable[str] = ()) -> None:
         """Store entries, and delete those with the given :func:`instance_path` or :func:`settings_path`."""
 
 
@@ -33,7 +30,7 @@ def settings_path(service: str) -> str:
     return f"{service}/"
 
 
-class Changes(Generic[T]):
+class Changes[T]:
     """The position of a watch, and the changes that its receiver has not seen yet.
 
     Changes are held back until the stream has caught up. The receiver therefore sees neither a partial listing nor the

@@ -12,7 +12,7 @@ import threading
 import time
 from collections.abc import Callable
 from http import HTTPStatus
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from discovery.client.protocol import LINE_BYTES_MAX
 from discovery.sync.cluster.changes import Changes, Receiver
@@ -27,10 +27,8 @@ QUIET_S: Final = 40.0  # afterwards; a node sends a progress message every 15 s
 RECONNECT_GAP_S: Final = 0.2
 READ_BYTES: Final = 256 * 1024
 
-T = TypeVar("T")
 
-
-class Follower(Generic[T]):
+class Follower[T]:
     """A watch that moves between the servers of a cluster. It resumes where it stopped, also in a later call.
 
     Args:
@@ -97,7 +95,7 @@ class _Compacted(Exception):
     """The server no longer has the changes after the position of the watch."""
 
 
-class _Stream(Generic[T]):
+class _Stream[T]:
     """One watch request, and the thread that probes its server.
 
     Attributes:

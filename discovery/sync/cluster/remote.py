@@ -10,7 +10,7 @@ import contextlib
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -34,7 +34,6 @@ _SOURCE_REMEDIES: Final = {
     "send the header Authorization: Bearer TOKEN (CLI: --token-file)": "pass --source-token-file",
 }
 
-T = TypeVar("T")
 Json = Mapping[str, Any]
 """An instance as the API returns it."""
 
@@ -225,7 +224,7 @@ def parsing(url: str) -> Iterator[None]:
         ) from None
 
 
-def _results(urls: Sequence[str], attempt: Callable[[str], T]) -> Iterator[T]:
+def _results[T](urls: Sequence[str], attempt: Callable[[str], T]) -> Iterator[T]:
     """Yield the results as they arrive. All servers are tried at once, so that their timeouts do not add up.
 
     Raises:

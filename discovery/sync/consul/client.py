@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from http import HTTPStatus
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import httpx2
 import msgspec
@@ -34,7 +34,6 @@ QUERY_GAP_S: Final = 0.2  # between two responses to a watch, so that a busy cat
 _PROBE_PATH: Final = "/v1/catalog/service/consul"
 _AUTHORIZATIONS_MAX: Final = 64  # in one request
 
-_T = TypeVar("_T")
 Params = Mapping[str, str]
 
 
@@ -64,7 +63,7 @@ class Response(msgspec.Struct, frozen=True):
     index: int
     filtered: bool
 
-    def decode(self, decoder: msgspec.json.Decoder[_T]) -> _T:
+    def decode[T](self, decoder: msgspec.json.Decoder[T]) -> T:
         """Decode the body. Raises RequestFailed."""
         try:
             return decoder.decode(self.body)

@@ -10,7 +10,7 @@ import re
 import time
 from collections.abc import Callable
 from http import HTTPStatus
-from typing import Final, TypeVar
+from typing import Final
 from urllib.parse import quote
 
 import msgspec
@@ -29,8 +29,6 @@ POLL_INTERVAL_S: Final = 0.2
 _HANDOVER_CHECK: Final = "_handover"  # on a released instance, until the sync has written it
 _ANY_SERVICE: Final = "consul-handover-probe"  # only a token that may read all services may read this one
 _ACL_REMEDY: Final = "use a token with the rules in docs/integrations/consul/sync.md"
-
-_T = TypeVar("_T")
 
 
 class _Sync(msgspec.Struct):
@@ -78,7 +76,7 @@ class AgentApi:
             raise HandoverError(f"discovery at {response.server} returned {response.status} for {path}: {text}")
         return response.body
 
-    def read(self, path: str, decoder: msgspec.json.Decoder[_T]) -> _T:
+    def read[T](self, path: str, decoder: msgspec.json.Decoder[T]) -> T:
         """Read and decode a response."""
         try:
             return decoder.decode(self.send("GET", path))

@@ -349,7 +349,7 @@ def _is_quota(response: Response) -> bool:
     try:
         problem = response.json()
         return bool(problem["type"].endswith(errors.Overloaded.code) and problem["errors"])
-    except (ValueError, AttributeError, TypeError, KeyError):
+    except ValueError, AttributeError, TypeError, KeyError:
         return False
 
 
@@ -411,5 +411,5 @@ def _detail(response: Response) -> str:
         problem = response.json()
         fields = "; ".join(f"{error['field']} {error['rule']}" for error in problem.get("errors", ()))
         return f"{problem.get('detail', '')} {fields}".strip()
-    except (ValueError, AttributeError, TypeError, KeyError):
+    except ValueError, AttributeError, TypeError, KeyError:
         return response.body[:200].decode(errors="replace")

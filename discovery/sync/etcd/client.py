@@ -7,7 +7,7 @@ import ssl
 import time
 from collections.abc import Callable, Generator, Iterator, Mapping
 from http import HTTPStatus
-from typing import Final, TypeVar
+from typing import Final
 
 import httpx2
 import msgspec
@@ -28,7 +28,6 @@ _REMEDIES: Final = {
     "illegal request line": "if etcd has --listen-client-http-urls, give --source those URLs",
 }
 
-_T = TypeVar("_T")
 Login = Callable[[], tuple[str, str] | None]
 """Returns the current user and password, if any."""
 
@@ -182,7 +181,7 @@ class Member:
                 ) from None
             raise
 
-    def _call(self, path: str, request: object, decoder: msgspec.json.Decoder[_T], timeout_s: float) -> _T:
+    def _call[T](self, path: str, request: object, decoder: msgspec.json.Decoder[T], timeout_s: float) -> T:
         deadline = time.monotonic() + timeout_s
         with self._post(path, request, timeout_s) as response:
             return self._decode(decoder, source_http.read_body(response, limits.ETCD_RESPONSE_BYTES_MAX, deadline))
@@ -212,7 +211,7 @@ class Member:
         except source_http.FAILURES as error:
             raise RequestFailed(f"cannot reach etcd at {self._url}: {self._describe(str(error))}") from None
 
-    def _decode(self, decoder: msgspec.json.Decoder[_T], body: bytes | bytearray) -> _T:
+    def _decode[T](self, decoder: msgspec.json.Decoder[T], body: bytes | bytearray) -> T:
         try:
             return decoder.decode(body)
         except (ValueError, RecursionError) as error:

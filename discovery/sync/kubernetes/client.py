@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Iterator, Mapping
 from http import HTTPStatus
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import httpx2
 import msgspec
@@ -23,7 +23,6 @@ WATCH_GRACE_S: Final = 15.0  # a server that has not ended a watch this long aft
 MESSAGE_CHARS_MAX: Final = 500
 
 Item = Mapping[str, Any]
-T = TypeVar("T")
 
 
 class _ListMetadata(msgspec.Struct, rename="camel"):
@@ -81,7 +80,7 @@ class ResourceClient:
         self._page_s_max = page_s_max or PAGE_S_MAX
         self._on_watch = on_watch
 
-    def list(self, decode: Callable[[Item], T | None], name: str = "") -> tuple[list[T], str]:
+    def list[T](self, decode: Callable[[Item], T | None], name: str = "") -> tuple[list[T], str]:
         """Return the decoded objects, or only the one with this name, and the version to watch from."""
         params = self._selector | {"limit": str(PAGE_SIZE)}
         if name:

@@ -174,7 +174,7 @@ class ExecPlugin:
             result = _decoder.decode(output)
         except msgspec.ValidationError as error:  # names types and fields, but no values
             raise CredentialError(f"its output is not an ExecCredential: {error}") from None
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             raise CredentialError("its output is not JSON") from None
         if result.api_version != self._api_version:
             raise CredentialError(f"its output does not have the kubeconfig's apiVersion, {self._api_version}")
@@ -202,7 +202,7 @@ def _collect_output(process: subprocess.Popen[bytes]) -> bytes:
         try:
             output = _read_until(process.stdout, deadline)
             process.wait(max(deadline - time.monotonic(), 0))
-        except (TimeoutError, subprocess.TimeoutExpired):
+        except TimeoutError, subprocess.TimeoutExpired:
             raise CredentialError(f"timed out after {PLUGIN_S_MAX:g} s; it must not wait for a login") from None
         finally:
             kill()

@@ -12,7 +12,7 @@ import re
 import ssl
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any, ClassVar, Final, TypeVar
+from typing import Any, ClassVar, Final
 from urllib.parse import quote
 
 import httpx2
@@ -43,7 +43,6 @@ _PLAIN_SCALARS: Final = {
     "float": r"-?(0|[1-9][0-9]*)\.[0-9]+",
     "merge": "<<",
 }
-_T = TypeVar("_T")
 
 
 class KubeconfigError(ValueError):
@@ -230,7 +229,7 @@ def _choices(files: Mapping[Path, _File], kind: str) -> str:
     return f"available: {', '.join(map(repr, names))}" if names else f"there are no {kind}s"
 
 
-def _select(files: Mapping[Path, _File], kind: str, name: str, model: type[_T]) -> tuple[_T, Path]:
+def _select[T](files: Mapping[Path, _File], kind: str, name: str, model: type[T]) -> tuple[T, Path]:
     """Return the first entry with this name, and the directory at which its relative paths start."""
     for path, file in files.items():
         for entry in _entries(file, kind):
@@ -247,7 +246,7 @@ def _parse_url(text: str) -> httpx2.URL | None:
     try:
         url = httpx2.URL(text)
         is_valid = url.scheme in ("http", "https") and url.host and (url.port or 0) in range(65536)
-    except (httpx2.InvalidURL, ValueError):
+    except httpx2.InvalidURL, ValueError:
         return None
     return url if is_valid and _HOST.fullmatch(url.raw_host) else None
 
@@ -297,7 +296,7 @@ def _load_ca(url: str, source: str | Path) -> str | None:
         reason = "is empty"
     except user_files.InvalidFile as error:
         reason = error.reason
-    except (ssl.SSLError, ValueError):
+    except ssl.SSLError, ValueError:
         reason = "contains no valid certificate in PEM format"
     origin = source if isinstance(source, Path) else "certificate-authority-data"
     raise KubeconfigError(f"cannot load the API server's CA certificate from {origin}: it {reason}")

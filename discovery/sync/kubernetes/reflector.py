@@ -14,7 +14,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from http import HTTPStatus
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 import msgspec
 
@@ -41,20 +41,17 @@ REPORT_INTERVAL_S: Final = 5.0
 READ_S_MAX: Final = 5.0
 MISSING_RETRY_S: Final = 10.0  # between attempts to list a resource whose CRD is not installed
 
-T = TypeVar("T")
-T_contra = TypeVar("T_contra", contravariant=True)
 
-
-class Sink(Protocol[T_contra]):
+class Sink[T](Protocol):
     """The receiver of a reflector's objects. A scope is a namespace, or ``""`` for all."""
 
-    def replace(self, resource: Resource, scope: str, objects: Sequence[T_contra]) -> None:
+    def replace(self, resource: Resource, scope: str, objects: Sequence[T]) -> None:
         """Replace all objects of a resource in a scope."""
 
-    def put(self, obj: T_contra) -> None:
+    def put(self, obj: T) -> None:
         """Add or update an object."""
 
-    def delete(self, obj: T_contra) -> None:
+    def delete(self, obj: T) -> None:
         """Remove an object."""
 
 
@@ -223,7 +220,7 @@ def read_service(
         ApiServerError: a request has failed. It is not repeated.
     """
 
-    def read(kind: type[T], resource: Resource, labels: str, object_name: str = "") -> list[T]:
+    def read[T](kind: type[T], resource: Resource, labels: str, object_name: str = "") -> list[T]:
         def decode(item: Item) -> T | None:
             with contextlib.suppress(msgspec.ValidationError):
                 return msgspec.convert(item, kind)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import statistics
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 from harness.bench.dns_load import on_cpu_s
 from harness.bench.http_clients import LoadResult, run_wrk
@@ -23,9 +23,6 @@ class Target(Protocol):
 
     def pids(self) -> Sequence[int]:
         """Return the roots of the cluster's process trees."""
-
-
-_Cluster = TypeVar("_Cluster", bound=Target)
 
 
 @dataclass
@@ -62,13 +59,13 @@ class Throughput:
         return [self.rate(), self.cpu(), f"{p50:.2f} ms", f"{p99:.1f} ms"]
 
 
-def measure_throughput(
-    clusters: Sequence[_Cluster],
-    make_requests: Callable[[_Cluster], Sequence[Request]],
+def measure_throughput[Cluster: Target](
+    clusters: Sequence[Cluster],
+    make_requests: Callable[[Cluster], Sequence[Request]],
     clients: int,
     *,
     once: bool = False,
-    port: Callable[[_Cluster], int] = lambda cluster: cluster.leader(),
+    port: Callable[[Cluster], int] = lambda cluster: cluster.leader(),
 ) -> list[Throughput]:
     """Load the clusters in turn, one second at a time, and return their results. A warm-up round is discarded.
 

@@ -135,7 +135,7 @@ class Workload:
                 output = await _send(url, request, key, timeout_s)
             except NotSent:
                 output = REFUSED_STATUS
-            except (OSError, TimeoutError):
+            except OSError, TimeoutError:
                 output = UNKNOWN_STATUS
             if not isinstance(output, int):
                 self._record_revisions(call, output)

@@ -12,7 +12,7 @@ import tempfile
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from harness.cluster.edges import Edge
 from harness.cluster.nodes import Cluster, HttpResponse, Node, bearer
@@ -26,7 +26,6 @@ ONCE: Final = ("PUT", "kv/app/once?if_revision=0", b"once")
 AGENTS: Final = 7
 """The first minor version with agents."""
 _PORTS: Final = 11_500, 11_600, 11_300  # HTTP, DNS and Raft, below those of free_port()
-_NodeT = TypeVar("_NodeT", bound=Node)
 
 
 class Site:
@@ -44,7 +43,7 @@ class Site:
         self._network = f"127.{78 if name.endswith('-cluster') else 77}.{self.minor}"
         self.token = ""
 
-    def _host(self, kind: type[_NodeT], id: str, number: int) -> _NodeT:
+    def _host[NodeT: Node](self, kind: type[NodeT], id: str, number: int) -> NodeT:
         # An agent distrusts its record after a reboot, and the archive was written on another machine.
         prefix = ("env", f"--chdir={self.folder}", "DISCOVERY_TESTING_BOOT_ID=frozen")
         host = kind(id, self.folder, *_PORTS, host=f"{self._network}.{number}", prefix=prefix, program=self._program)

@@ -14,7 +14,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from discovery.client.http import Client
 from discovery.errors import NotFound
@@ -129,9 +129,6 @@ class EdgeHost(Host, Edge):
     """The same for an edge."""
 
 
-_HostT = TypeVar("_HostT", bound=Host)
-
-
 class Deployment:
     """Three nodes and the edge e1, which require tokens.
 
@@ -147,7 +144,7 @@ class Deployment:
         self.hosts: list[Host] = [*self.nodes, self.edge]
         self.join_node: list[str] = []
 
-    def add(self, host: _HostT, source: Path) -> _HostT:
+    def add[HostT: Host](self, host: HostT, source: Path) -> HostT:
         """Install a package on another host, and stop its daemon together with the deployment."""
         host.install(source)
         return self._stack.enter_context(closing(host))

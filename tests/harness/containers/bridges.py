@@ -120,7 +120,7 @@ def exchange(sock: socket.socket, address: str, port: int, data: bytes, timeout_
         if data:
             sock.send(data)
         return sock.recv(65535).decode().strip()
-    except (ConnectionRefusedError, PermissionError):
+    except ConnectionRefusedError, PermissionError:
         return REFUSED
     except TimeoutError:
         return DROPPED

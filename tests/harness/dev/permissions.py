@@ -26,7 +26,7 @@ def _listing(routes: Iterable[Route]) -> str:
     rows = [("PERMISSION", "SCOPE", "METHODS", "PATH")]
     rows += [(permission, scope, ",".join(names), path) for (path, permission, scope), names in methods.items()]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    return "\n".join("  ".join(map(str.ljust, row, widths)).rstrip() for row in rows)
+    return "\n".join("  ".join(map(str.ljust, row, widths, strict=False)).rstrip() for row in rows)
 
 
 def with_routes(page: str) -> str:

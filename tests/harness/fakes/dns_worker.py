@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from types import TracebackType
-from typing import Final, TypeVar
+from typing import Final
 
 from discovery.feed import frames
 from discovery.model import InstanceRecord, ServiceRecord
@@ -23,7 +23,6 @@ from harness.cluster.requirements import PROGRAM_PYTHON
 from harness.waiting import POLL_S
 
 WAIT_S_MAX: Final = 10.0
-_Frame = TypeVar("_Frame", bound=frames.FromWorker)
 
 
 class FeedNode:
@@ -58,7 +57,7 @@ class FeedNode:
         assert self._sock is not None
         self._sock.sendall(data)
 
-    def receive(self, kind: type[_Frame]) -> _Frame:
+    def receive[Frame: frames.FromWorker](self, kind: type[Frame]) -> Frame:
         """Wait for the next frame of type ``kind``, discarding others."""
         assert self._sock is not None
         while True:
@@ -197,7 +196,7 @@ class DnsWorker:
         while True:
             try:
                 reply = self.query(packet, timeout_s=0.1)
-            except (TimeoutError, ConnectionRefusedError):
+            except TimeoutError, ConnectionRefusedError:
                 reply = b""
             if reply and accept(reply):
                 return reply

@@ -35,7 +35,7 @@ def attempt(
     """
     try:
         response = host.request(method, path, body, timeout_s=timeout_s, token=token or host.agent.token)
-    except (OSError, http.client.HTTPException):
+    except OSError, http.client.HTTPException:
         return None
     return response if response.status < 500 else None
 

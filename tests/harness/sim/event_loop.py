@@ -6,12 +6,10 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 from contextvars import Context
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from discovery.errors import RegistryError
 from harness.sim.network import World
-
-_T = TypeVar("_T")
 
 _TIMER_LATENCY_S: Final = 1e-4
 """Timers fire slightly late, as real ones do. Otherwise polling for a deadline could stop virtual time."""
@@ -57,7 +55,7 @@ class SimLoop(asyncio.BaseEventLoop):
     def __del__(self) -> None:
         """Skip the warning about an unclosed loop: a killed process closes nothing."""
 
-    def run(self, action: Callable[..., _T], *arguments: Any) -> _T:
+    def run[T](self, action: Callable[..., T], *arguments: Any) -> T:
         """Call ``action`` in this loop, then run every callback that is ready. No virtual time passes."""
         outer = asyncio._get_running_loop()
         if outer is self:

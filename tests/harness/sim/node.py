@@ -95,7 +95,7 @@ class SimNode:
         self.loop = SimLoop(self.world, partial(self._dispatch, self._process))
         try:
             self.loop.run(self._build)
-        except (OSError, DiskFull):
+        except OSError, DiskFull:
             self.fail()
             return
         self.disk.settle()

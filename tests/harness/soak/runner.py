@@ -67,7 +67,7 @@ def _running_hosts(folder: Path, prefix: Sequence[str]) -> Iterator[list[Target]
         contextlib.closing(Cluster.of(nodes)) as cluster,
         running_edge(folder, cluster.start().urls, workers=DNS_WORKERS, options=options[3], prefix=prefix) as edge,
     ):
-        yield list(map(Target, [*nodes, edge], ports))
+        yield list(map(Target, [*nodes, edge], ports, strict=False))
 
 
 def _processes(host: Node) -> Iterator[Process]:

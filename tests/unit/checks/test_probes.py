@@ -50,7 +50,7 @@ async def server(handler, host="127.0.0.1", tls=None):
     async def handle(reader, writer):
         try:
             await handler(reader, writer)
-        except (ConnectionError, asyncio.IncompleteReadError):
+        except ConnectionError, asyncio.IncompleteReadError:
             pass
         finally:
             writer.close()

@@ -62,7 +62,7 @@ def accepts_released_calls(name, released):
     try:
         value = pkgutil.resolve_name(f"{module}:{top}")
         value = members(value)[member] if member else value
-    except (AttributeError, KeyError):
+    except AttributeError, KeyError:
         return False
     if not released:
         return True

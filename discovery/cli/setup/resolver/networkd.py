@@ -68,5 +68,5 @@ def set_domains(link: str, domains: Sequence[str]) -> None:
 def _read(file: Path) -> str:
     try:
         return file.read_text("utf-8", "replace")
-    except (FileNotFoundError, PermissionError):  # Netplan's files are not readable for every user
+    except FileNotFoundError, PermissionError:  # Netplan's files are not readable for every user
         return ""

@@ -15,7 +15,7 @@ import threading
 import time
 from collections.abc import Iterable
 from http import HTTPStatus
-from typing import Final, TypeVar
+from typing import Final
 
 from discovery import model
 from discovery.reserved_keys import sync_keys
@@ -41,8 +41,6 @@ TICK_S: Final = 0.1
 ECHO_S_MAX: Final = 1.0  # how long a step waits to see its writes, so that the next does not repeat them
 RETRY_S_MAX: Final = 10.0
 ATTEMPTS_MAX: Final = 5  # steps in which --once may write a service
-
-T = TypeVar("T")
 
 
 class Exporter:
@@ -277,7 +275,7 @@ class Exporter:
         _assign(self.warnings, name, result.warnings, bool(result.warnings))
 
 
-def _assign(mapping: dict[str, T], name: str, value: T, is_present: bool) -> None:
+def _assign[T](mapping: dict[str, T], name: str, value: T, is_present: bool) -> None:
     if is_present:
         mapping[name] = value
     else:

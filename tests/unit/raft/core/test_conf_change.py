@@ -579,7 +579,7 @@ def test_each_change_alters_at_most_one_voter(configuration, steps):
                 after = configuration.promote(node)
             else:
                 continue
-        except (Conflict, NotFound):
+        except Conflict, NotFound:
             continue
         assert is_single_change(configuration, after)
         assert len(after.members) <= max(len(configuration.members), limits.PEERS_MAX)

@@ -112,7 +112,7 @@ def test_hung_plugin_is_killed_with_its_children(tmp_path: Path, monkeypatch: py
     def is_dead() -> bool:
         try:
             return ") Z " in Path("/proc", pid_file.read_text().strip(), "stat").read_text()
-        except (FileNotFoundError, ProcessLookupError):
+        except FileNotFoundError, ProcessLookupError:
             return True
 
     eventually(is_dead)
