@@ -1,4 +1,4 @@
-# Runs the README's test command, and the rest of `make test-all`, on each supported Python.
+# Runs the README's test command, and the rest of `make test-all`, on the Python in .python-version.
 # The system tests need root on Debian; see .ci/run.
 name: Test
 
@@ -18,10 +18,6 @@ jobs:
   test:
     runs-on: ubuntu-24.04
     timeout-minutes: 45
-    strategy:
-      fail-fast: false
-      matrix:
-        python: ["3.11", "3.12", "3.13", "3.14", "3.15"]
     steps:
       - uses: actions/checkout@v5
         with:
@@ -29,7 +25,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: ${{ matrix.python }}
+          python-version-file: .python-version
       - run: make test
       - run: make test-slow
 
@@ -42,5 +38,5 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: make lint types docs
