@@ -70,7 +70,7 @@ def python() -> list[str]:
 
 
 def rust() -> list[str]:
-    return [str(build(PROBES / "probe.rs", [require_tool("rustc", "rustc"), "--edition", "2021", "-o", OUT]))]
+    return [str(build(PROBES / "probe.rs", [require_tool("rustc", "rustc"), "--edition", "2024", "-o", OUT]))]
 
 
 COMMANDS: Mapping[str, Callable[[], list[str]]] = {
