@@ -3,9 +3,9 @@
 #
 #     docker build --tag discovery .
 #
-# BASE is any image with a shell, pip and Python 3.11 or newer as python3. To use another package index or a directory
+# BASE is any image with a shell, pip and Python 3.15 or newer as python3. To use another package index or a directory
 # of wheels, configure it in that image's /etc/pip.conf. See docs/deploy/docker.md.
-ARG BASE=python:3.13-slim
+ARG BASE=python:3.15-slim
 
 FROM ${BASE} AS build
 ENV PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_CACHE_DIR=1 PIP_ROOT_USER_ACTION=ignore

@@ -1,7 +1,7 @@
 """Build the Debian package and the archive, which carry their own Python (docs/decisions/046-bundle.md).
 
     bundle.py build DIRECTORY    build both from the server's wheel in DIRECTORY, and describe all its artifacts
-    bundle.py lock 3.14 arm64    print a lock file for the newest release of a Python
+    bundle.py lock 3.15 arm64    print a lock file for the newest release of a Python
 
 It needs micromamba, gcc, binutils and dpkg-deb. A build for another architecture needs that
 architecture's compiler and binutils. It runs none of the programs that it packs, so it needs no emulator.
@@ -38,9 +38,9 @@ MICROMAMBA = ("micromamba", "create", "--yes", "--quiet", "--override-channels",
 COMPILER_OPTIONS = ("-O2", "-Wall", "-D_FORTIFY_SOURCE=2", "-fstack-protector-strong", "-Wl,-z,relro,-z,now")
 UNUSED = shutil.ignore_patterns(
     *("__pycache__", "site-packages", "config-3*", "test", "idlelib", "ensurepip", "venv", "pydoc_data", "_pyrepl"),
-    *("tkinter", "turtle*", "curses", "sqlite3", "dbm", "*.orig"),
+    *("tkinter", "turtle*", "curses", "sqlite3", "dbm", "profiling", "cProfile.py", "*.orig"),
     *(f"{name}*.so" for name in ("_tkinter", "_curses", "readline", "_sqlite3", "_dbm", "_uuid", "_bz2", "_lzma")),
-    *(f"{name}*.so" for name in ("_zstd", "_test", "_ctypes_test", "xx", "_xx")),
+    *(f"{name}*.so" for name in ("_zstd", "_lsprof", "_remote_debugging", "_test", "_ctypes_test", "xx", "_xx")),
 )
 SOURCES = shutil.ignore_patterns("bin", "share", "*.c", "*.h", "*.pyx", "*.pxd", "*.pxi", "*.pyi", "direct_url.json")
 COMPLETIONS = {
@@ -174,8 +174,9 @@ def lock_lines(records: list[dict]) -> list[str]:
     return sorted(f"{each['name']}={each['version']}={each['build']} sha256:{each['sha256']}" for each in records)
 
 
-def create_python(prefix: Path, architecture: Architecture, lock: Path) -> Python:
+def create_python(prefix: Path, architecture: Architecture) -> Python:
     """Install the locked conda packages. Nothing of them runs before its hash is checked."""
+    lock = architecture.python_lock
     locked = lock.read_text().splitlines()
     options = ("--no-deps", "--no-pyc", "--always-copy", "--relocate-prefix", COMPILED_PREFIX, "--prefix", prefix)
     run(*MICROMAMBA, *options, "--platform", architecture.conda, *(line.split()[0] for line in locked))
@@ -437,7 +438,7 @@ def describe_artifacts(release: Release, bundles: dict[Path, list[Component]]) -
     put(directory / "SHA256SUMS", checksums("sha256", directory, summed))
 
 
-def build_all(directory: Path, architectures: list[Architecture], native_lock: Path | None, revision: str) -> None:
+def build_all(directory: Path, architectures: list[Architecture], revision: str) -> None:
     """Build the archive and the package of each architecture, or else of this machine's, and describe them."""
     native = next((each for each in ARCHITECTURES.values() if each.is_native), None)
     if native is None:
@@ -453,12 +454,12 @@ def build_all(directory: Path, architectures: list[Architecture], native_lock: P
 
     bundles: dict[Path, list[Component]] = {}
     with tempfile.TemporaryDirectory() as temporary:
-        builder = create_python(Path(temporary, native.debian), native, native_lock or native.python_lock)
+        builder = create_python(Path(temporary, native.debian), native)
         builder.pip_install("--require-hashes", "-r", ROOT / "requirements/image.txt")  # PySyncObj has no wheel
         for architecture in architectures:
             python = builder
             if not architecture.is_native:
-                python = create_python(Path(temporary, architecture.debian), architecture, architecture.python_lock)
+                python = create_python(Path(temporary, architecture.debian), architecture)
             bundles |= build_bundles(release, python, builder)
     describe_artifacts(release, bundles)
 
@@ -482,14 +483,13 @@ def main() -> None:
     build = commands.add_parser("build")
     build.add_argument("directory", type=Path)
     build.add_argument("--architectures", nargs="*", choices=ARCHITECTURES, default=[], help="default: this machine's")
-    build.add_argument("--python-lock", type=Path, help="another lock file for this machine's architecture")
     build.add_argument("--revision", default=os.environ.get("DEB_REVISION", "1"), help="of the Debian package")
     options = parser.parse_args()
     if options.command == "lock":
         print_lock(options.python, ARCHITECTURES[options.architecture])
         return
     architectures = [each for name, each in ARCHITECTURES.items() if name in options.architectures]
-    build_all(options.directory.resolve(), architectures, options.python_lock, options.revision)
+    build_all(options.directory.resolve(), architectures, options.revision)
 
 
 if __name__ == "__main__":

@@ -2,7 +2,7 @@
 
     bytecode.py DIRECTORY
 
-Python 3.14 keeps a second function for each annotated function, which computes its annotations. Those functions and the
+Python keeps a second function for each annotated function, which computes its annotations. Those functions and the
 docstrings are a tenth of the memory of an idle edge. ``python -OO`` keeps the annotations and removes the assertions.
 """
 

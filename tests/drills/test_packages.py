@@ -50,7 +50,7 @@ SLEEP = "sh -c 'trap exit TERM; sleep 100000 & wait'"
 
 
 @contextlib.contextmanager
-def booted(folder: Path, names: Sequence[str], system: tuple[str, str]) -> Iterator[list[Host]]:
+def booted(folder: Path, names: Sequence[str], system: Sequence[str]) -> Iterator[list[Host]]:
     """Boot hosts that have the current files in /dist, and the earlier ones in /previous."""
     require(
         (DIST / "SHA256SUMS").exists() and (PREVIOUS_DIST / "SHA256SUMS").exists(), "packages: make previous-package"

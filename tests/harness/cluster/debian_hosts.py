@@ -42,8 +42,8 @@ NETWORK_TOOLS: Final = "network-tools"
 """The layer with ufw, wireguard-go, wg, iperf3 and conntrack. List it after an engine, whose users it would hide."""
 FIREWALLD: Final = "firewalld"
 """The layer with firewalld, which starts at boot with its default settings. List it after an engine."""
-WITH_PYTHON: Final = ("systemd", "debian")
-"""The usual system below those layers: Debian 13 with Python."""
+WITH_PYTHON: Final = ("python", "systemd", "debian")
+"""The usual system below those layers: Debian 13 with its own ``python3``, and ``python3.15`` from conda-forge."""
 PLAIN: Final = ("plain", "debian")
 """Debian 13 with Podman and without Python."""
 PLAIN_BOOKWORM: Final = ("plain-bookworm", "bookworm")
@@ -126,7 +126,7 @@ class Host(Systemd):
         self.network, self.number, self.name, self.folder = network, number, name, folder / name
         self.address = network.address(number)
         self.layers = list(layers)
-        self.system = WITH_PYTHON
+        self.system: Sequence[str] = WITH_PYTHON
         self.mounts = {"/share": folder / "share", "/wheels": LAYERS / "wheels"}
         self.mounts |= {f"/var/lib/{data}": self.folder / "data" / data for data in _DATA}
         self.environment: dict[str, str] = {}
@@ -291,12 +291,15 @@ class Host(Systemd):
     def install(self, release: str | None = None) -> None:
         """Install the working tree or a release on a host without the program, as docs/install.md says.
 
+        A release gets Debian's Python, as its own manual says.
         The commands take a while, so each process runs them once, and copies their result to further hosts.
         """
         if release in _installations:
             self.pipe("tar -xC /", _installations[release])
             return
-        self.output(f"cd {self.checkout(release)}\n{code_blocks('install.md', 'Install with pip')[0]}")
+        source = self.checkout(release)
+        page = self.mounts["/share"] / Path(source).name / "docs/install.md"
+        self.output(f"cd {source}\n{code_blocks(page, 'Install with pip')[0]}")
         _installations[release] = self.pipe("tar -cC / opt/discovery usr/local/bin/discovery")
 
     def import_busybox(self, engine: str = "docker") -> None:
@@ -307,8 +310,10 @@ class Host(Systemd):
     def build_image(self, release: str | None = None) -> None:
         """Build the unmodified Dockerfile with Docker as the image ``discovery``, on a stand-in for its base image."""
         eventually(lambda: self.output("docker info"), TIMEOUT_S, f"docker on {self.name}")
-        self.pipe(f"docker import --change 'ENV PATH=/usr/local/bin:/usr/bin:/bin' - {image.BASE}", image.base_image())
-        self.output(f"docker build --tag discovery {self.checkout(release)}", timeout_s=3 * TIMEOUT_S)
+        base = image.base_image(LAYERS / "wheels")
+        self.pipe(f"docker import --change 'ENV PATH=/usr/local/bin:/usr/bin:/bin' - {image.BASE}", base)
+        options = f"--build-arg BASE={image.BASE}" if release else ""  # a release can have another default
+        self.output(f"docker build {options} --tag discovery {self.checkout(release)}", timeout_s=3 * TIMEOUT_S)
 
 
 def copy_source(target: Path, release: str | None = None) -> None:
@@ -319,7 +324,7 @@ def copy_source(target: Path, release: str | None = None) -> None:
     run("bash", "-c", f'set -o pipefail; cd "$0" && {archive} | tar -xC "$1"', str(ROOT), str(target))
 
 
-def code_blocks(page: str, title: str, language: str = "sh") -> list[str]:
+def code_blocks(page: str | Path, title: str, language: str = "sh") -> list[str]:
     """Return the code blocks between a heading of a page in docs/ and the next one, with the hosts' addresses."""
     text = re.split(rf"(?m)^#+ {re.escape(title)}\n", (ROOT / "docs" / page).read_text())[1]
     blocks = re.findall(rf"^```{language}\n(.*?)^```$", re.split(r"\n##+ ", text)[0], re.M | re.S)

@@ -23,7 +23,7 @@ from harness.cluster.requirements import require_tool
 
 ROOT: Final = Path(__file__).parents[3]
 WHEELS: Final = ROOT / ".wheels"
-BASE: Final = "python:3.13-slim"  # the default of the Dockerfile, which therefore needs no build argument
+BASE: Final = "python:3.15-slim"  # the default of the Dockerfile, which therefore needs no build argument
 VERSION: Final = f"python{sys.version_info[0]}.{sys.version_info[1]}"
 EXCLUDED: Final = {
     *("test", "tests", "idlelib", "tkinter", "turtledemo", "lib2to3", "ensurepip", "site-packages", "dist-packages"),
@@ -43,8 +43,8 @@ def require_wheels() -> Path:
     return WHEELS
 
 
-def base_image() -> bytes:
-    """Return the root file system of the base image as a tar archive."""
+def base_image(wheels: Path | None = None) -> bytes:
+    """Return the root file system of the base image as a tar archive, by default with the wheels of ``make wheels``."""
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w") as tar:
         for name, mode in (("tmp", 0o1777), ("root", 0o700), ("proc", 0o555), ("sys", 0o555), ("dev", 0o755)):
@@ -55,7 +55,7 @@ def base_image() -> bytes:
         for applet in APPLETS:
             _add_entry(tar, f"bin/{applet}", tarfile.SYMTYPE, link="busybox")
         _add_python(tar)
-        for wheel in sorted(require_wheels().glob("[!.]*")):
+        for wheel in sorted((wheels or require_wheels()).glob("[!.]*")):
             tar.add(wheel, f"wheels/{wheel.name}")
     return buffer.getvalue()
 

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-import hashlib
 import re
-import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
@@ -25,14 +23,14 @@ from harness.waiting import eventually
 
 @contextlib.contextmanager
 def packaged_hosts(
-    folder: Path, layers: Mapping[str, Sequence[str]], release: str | None = None, system: tuple[str, str] = WITH_PYTHON
+    folder: Path, layers: Mapping[str, Sequence[str]], release: str | None = None, system: Sequence[str] = WITH_PYTHON
 ) -> Iterator[list[Host]]:
     """Boot hosts, by name and layers, that have the package of ``make dist`` and the images of ``workloads``.
 
     With ``release``, they have the package of that release instead.
     """
     require(any((ROOT / "dist").glob("*.deb")), "the package: make dist")
-    dist = _dist_of(release) if release else ROOT / "dist"
+    dist = dist_of(release) if release else ROOT / "dist"
     with debian_hosts(folder, list(layers), layers, boot=False) as hosts:
         for host in hosts:
             host.system = system
@@ -44,19 +42,16 @@ def packaged_hosts(
         yield hosts
 
 
-def _dist_of(release: str) -> Path:
-    """Return a directory with the package of a release. Its own scripts build it once, with this tree's Python."""
-    architecture = subprocess.check_output(["/usr/bin/dpkg", "--print-architecture"], text=True).strip()
-    python_lock = ROOT / f"requirements/conda-python-{architecture}.txt"
-    python_digest = hashlib.sha256(python_lock.read_bytes()).hexdigest()[:16]
-    target = cache() / f"dist-{RELEASES[release]}-{python_digest}"
+def dist_of(release: str) -> Path:
+    """Return a directory with the package and the archive of a release. Its own scripts and locks build them once."""
+    target = cache() / f"dist-{RELEASES[release]}"
     if not target.exists():
         with tempfile.TemporaryDirectory(dir=cache()) as folder:
             source = Path(folder, "source")
             dist = source / "dist"
             copy_source(source, release)
             run(f"{source}/packaging/build-python", sys.executable, str(dist))
-            run(sys.executable, f"{source}/packaging/bundle.py", "build", str(dist), f"--python-lock={python_lock}")
+            run(sys.executable, f"{source}/packaging/bundle.py", "build", str(dist))
             dist.rename(target)
     return target
 
