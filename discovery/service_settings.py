@@ -5,7 +5,7 @@ the checks of ranges and feature levels, and the audit trail are derived from it
 field in :class:`Service` or :class:`Policy`. CONTRIBUTING.md shows how to add one.
 """
 
-# Annotations are not postponed here. A view in another module inherits from PlainSettingsView, and from Python 3.14 on,
+# Annotations are not postponed here. A view in another module inherits from PlainSettingsView, and
 # msgspec would look up the names of its types in that module.
 from typing import Any, Final, Literal, TypedDict
 

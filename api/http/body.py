@@ -148,11 +148,7 @@ async def stream_body(request: web.BaseRequest) -> AsyncIterator[bytes]:
 
 
 class ReadErrors:
-    """A context that converts errors while reading ``subject`` to RequestTimeout or BadRequest.
-
-    It is not a generator. In Python 3.12 and early 3.13, the frames of ``contextmanager`` form a reference cycle with
-    the replaced exception, which keeps the connection and its partial body until the next garbage collection.
-    """
+    """A context that converts errors while reading ``subject`` to RequestTimeout or BadRequest."""
 
     def __init__(self, subject: str) -> None:
         self._subject: Final = subject

@@ -197,9 +197,8 @@ def verify(text: str, keys: str, issuer: str, audience: str, now_s: float) -> di
         try:
             claims = jwt.decode(
                 text,
-                key.public,
-                key.algorithms,
-                {"require": ["iss", "aud", "exp", "sub"]},
+                jwt.Key.load(key.public, header["alg"]),
+                options={"require": ["iss", "aud", "exp", "sub"]},
                 audience=audience,
                 issuer=issuer,
                 leeway=SKEW_S,

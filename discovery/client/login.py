@@ -79,8 +79,8 @@ class Login:
                 return response
             yield from self._refresh(timeout_s, rejected=token)
             if not self._failure:  # a renewal may have extended the same token
-                response = yield self.token
-                return response
+                repeated: Response = yield self.token
+                return repeated
         failure = self._failure
         if isinstance(failure, str):
             raise Unreachable(failure)

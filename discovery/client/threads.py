@@ -106,7 +106,6 @@ class Thread:
         # A greenlet that waited on a native lock would stop all the others.
         if self._standard is not None and not under_gevent():
             self._standard.join(timeout_s)
-        # Once a signal handler has interrupted a join, Python 3.11 returns from the next one too early.
         while not self.has_ended and time.monotonic() < deadline:
             time.sleep(_POLL_S)
 

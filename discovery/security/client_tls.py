@@ -12,6 +12,7 @@ import os
 import socket
 import ssl
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Self
 
@@ -38,10 +39,10 @@ def read_token(file: str | Path, previous: str) -> str:
 
 
 def verifying_context(*, cafile: user_files.UserPath | None = None, cadata: str | None = None) -> ssl.SSLContext:
-    """Return a context that trusts the given CAs, or else the system's, alike in every Python. Raises OSError."""
+    """Return a context that trusts the given CAs, or else the system's. Raises OSError."""
     ssl_context = ssl.create_default_context(cafile=cafile, cadata=cadata)
     ssl_context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
-    # Python 3.13 sets this flag. It rejects CAs without a key usage or key identifiers, which curl accepts.
+    # Python sets this flag. It rejects CAs without a key usage or key identifiers, which curl accepts.
     ssl_context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     return ssl_context
 
@@ -186,7 +187,7 @@ class ReloadingContext(ssl.SSLContext):
         return self.current().wrap_bio(*args, **kwargs)
 
 
-context_of: Final = functools.lru_cache(_CONTEXTS_MAX)(ReloadingContext)
+context_of: Final[Callable[[PemFiles], ReloadingContext]] = functools.lru_cache(_CONTEXTS_MAX)(ReloadingContext)
 """Return the process's context for some :class:`PemFiles`. Raises OSError if they have never been valid."""
 
 

@@ -28,7 +28,7 @@ def import_aiohttp() -> None:
 def import_msgspec() -> None:
     """Import msgspec as if its optional dependency ``typing_extensions`` were not installed.
 
-    msgspec needs it only before Python 3.11. It loads ``inspect`` and ``ast``, which takes over 1 MiB in a process that
+    msgspec works without it. It loads ``inspect`` and ``ast``, which takes over 1 MiB in a process that
     has no other use for them.
     """
     if "typing_extensions" not in sys.modules:

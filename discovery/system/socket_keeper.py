@@ -16,7 +16,6 @@ from typing import Final
 OFFER_S: Final = 5.0  # the timeout of most resolvers; after it, a closed port sends clients to another server at once
 _SOCKETS_MAX: Final = 253  # SCM_MAX_FD
 RECEIVE_BUFFER_BYTES: Final = 4 * 1024 * 1024  # the kernel's default buffer holds only 256 queries
-_IP_PKTINFO: Final = 8  # linux/in.h; not in Python's socket module before 3.14
 _SO_RCVBUFFORCE: Final = 33  # asm-generic/socket.h
 WILDCARDS: Final = frozenset({"0.0.0.0", "::"})  # noqa: S104 -- only compared, not bound
 
@@ -44,7 +43,7 @@ def _configure(sock: socket.socket, family: int, wildcard: bool) -> None:
     if wildcard and family == socket.AF_INET6:
         sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_RECVPKTINFO, 1)
     elif wildcard:
-        sock.setsockopt(socket.IPPROTO_IP, _IP_PKTINFO, 1)
+        sock.setsockopt(socket.IPPROTO_IP, socket.IP_PKTINFO, 1)
 
 
 class Keeper:

@@ -9,11 +9,7 @@ from typing import Any
 
 
 async def wait_for_event(event: asyncio.Event, timeout_s: float | None) -> bool:
-    """Wait up to ``timeout_s`` for an event, and return whether it is set.
-
-    Before Python 3.12, :func:`asyncio.wait_for` swallows a cancellation that coincides with the event being set. The
-    task would then run forever and block the code that cancelled it. This function does not have that race.
-    """
+    """Wait up to ``timeout_s`` for an event, and return whether it is set."""
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(timeout_s):
             await event.wait()

@@ -63,4 +63,5 @@ class Signer:
         """Return a JWT for the subject ``web`` that is valid for ten minutes. A claim of ``None`` is left out."""
         claims = {"iss": ISSUER, "aud": AUDIENCE, "sub": "web", "exp": int(time.time()) + 600, **claims}
         payload = json.dumps({name: value for name, value in claims.items() if value is not None}).encode()
-        return jwt.api_jws.encode(payload, self.key, self.algorithm, {"kid": self.key_id, **(headers or {})})
+        key = jwt.Key.load(self.key, self.algorithm)
+        return jwt.api_jws.encode(payload, key, self.algorithm, {"kid": self.key_id, **(headers or {})})

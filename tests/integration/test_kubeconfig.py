@@ -22,7 +22,7 @@ from discovery.sync.kubernetes import credentials, kubeconfig, reflector
 from discovery.sync.kubernetes.client import ResourceClient
 from discovery.sync.kubernetes.transport import ApiConfig, ApiServerError
 from harness.cluster.nodes import HOST, free_port
-from harness.cluster.requirements import CLIENTS, PROGRAM, require, require_client
+from harness.cluster.requirements import PROGRAM, require_client
 from harness.fakes.kubernetes_mirror import WAIT_S, running_mirror
 from harness.kubernetes.apiserver import (
     LEGACY_SERVER_NAME,
@@ -122,28 +122,12 @@ def test_certificate_chain_and_name_are_verified(api: ApiServer, tmp_path: Path)
     check(tmp_path, api.kubeconfig(cluster={"tls-server-name": "other.invalid"}), error="Hostname mismatch")
 
 
-@pytest.mark.long
-def test_ca_without_key_identifiers_works_on_newest_python(api: ApiServer, tmp_path: Path) -> None:
-    """Python 3.13 and later verify strictly by default. The chain and the name must still be checked."""
-    python = CLIENTS / "newest/bin/python"
-    require(python.exists(), "the newest Python: make programs")
-    legacy = {"tls-server-name": LEGACY_SERVER_NAME, "certificate-authority-data": file_data(api.legacy_ca.cert)}
+def test_ca_without_key_identifiers_works(api: ApiServer, tmp_path: Path) -> None:
+    """Python verifies strictly by default. The chain must still be checked."""
+    by_name = {"tls-server-name": LEGACY_SERVER_NAME}
+    legacy = by_name | {"certificate-authority-data": file_data(api.legacy_ca.cert)}
     check(tmp_path, api.kubeconfig(cluster=legacy))
-    code = (
-        "import pathlib, sys; from discovery.sync.kubernetes import kubeconfig, reflector; reflector.READ_S_MAX = 60;"
-        "config = kubeconfig.find(None, pathlib.Path(sys.argv[1]), None, None);"
-        f"print(reflector.read_service(config, {NAMESPACE!r}, 'web')[0].metadata.name)"
-    )
-
-    def read(cluster: dict[str, str]) -> str:
-        command = [str(python), "-P", "-c", code, str(api.kubeconfig(cluster=cluster))]
-        env = {"PYTHONPATH": str(Path(__file__).parents[2])}
-        result = subprocess.run(command, env=env, capture_output=True, text=True, timeout=120)
-        return (result.stdout + result.stderr).splitlines()[-1]
-
-    assert read(legacy) == "web"
-    assert "CERTIFICATE_VERIFY_FAILED" in read({"tls-server-name": LEGACY_SERVER_NAME})
-    assert "Hostname mismatch" in read({"tls-server-name": "other.invalid"})
+    check(tmp_path, api.kubeconfig(cluster=by_name), error="CERTIFICATE_VERIFY_FAILED")
 
 
 def test_impersonation(api: ApiServer, tmp_path: Path) -> None:

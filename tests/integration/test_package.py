@@ -29,7 +29,7 @@ from harness.cluster.installations import Host
 from harness.cluster.link import Link
 from harness.cluster.nodes import Node
 from harness.cluster.releases import PREVIOUS, source_of
-from harness.cluster.requirements import CLIENTS, require
+from harness.cluster.requirements import require
 from harness.cluster.secured import SecuredCluster
 from harness.guides import Page
 from harness.jwts import AUDIENCE, ISSUER, Signer
@@ -51,14 +51,9 @@ def build(source: Path, folder: Path) -> Path:
     return folder
 
 
-def new_environment(folder: Path, python: Path | str = sys.executable) -> Path:
-    subprocess.run([python, "-m", "venv", "--without-pip", folder], check=True, timeout=TIMEOUT_S)
+def new_environment(folder: Path) -> Path:
+    subprocess.run([sys.executable, "-m", "venv", "--without-pip", folder], check=True, timeout=TIMEOUT_S)
     return folder
-
-
-def newest_python() -> Path:
-    require((CLIENTS / "newest/bin/python").exists(), "the newest Python: make programs")
-    return CLIENTS / "newest/bin/python"
 
 
 def pip(environment: Path, *arguments: str | Path) -> None:
@@ -186,7 +181,7 @@ def test_metadata_is_complete(package: str, extras: list[str], request: pytest.F
     assert metadata["Version"] == __version__
     assert metadata["License-Expression"] == "Apache-2.0"
     assert (folder / "licenses" / metadata["License-File"]).read_text() == (ROOT / "LICENSE").read_text()
-    assert metadata["Requires-Python"] == ">=3.11"
+    assert metadata["Requires-Python"] == ">=3.15"
     assert "service-discovery" in metadata["Keywords"].split(",")
     assert "Typing :: Typed" in metadata.get_all("Classifier")
     assert metadata.get_all("Provides-Extra") == extras
@@ -248,16 +243,6 @@ def assert_serves_and_resolves(installed: Path, folder: Path) -> None:
 
 def test_installed_wheel_serves_and_resolves(installed: Path, tmp_path: Path) -> None:
     assert_serves_and_resolves(installed, tmp_path)
-
-
-@pytest.mark.system
-@pytest.mark.timeout(600)
-def test_installed_wheel_serves_and_resolves_on_newest_python(wheel: Path, tmp_path: Path) -> None:
-    """This Python is from conda-forge, whose builds lack some system calls."""
-    folder = new_environment(tmp_path / "env", newest_python())
-    pip(folder, "install", "--no-deps", wheel)
-    (site_packages(folder) / "dependencies.pth").write_text(f"{site_packages(CLIENTS / 'newest')}\n")
-    assert_serves_and_resolves(folder, tmp_path)
 
 
 # The client's wheel
@@ -400,12 +385,11 @@ with Client() as client, httpx.Client(mounts=client.httpx_mounts(["orders"])) as
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("version", ["current", pytest.param("newest", marks=pytest.mark.system)])
 @pytest.mark.parametrize("role", ["node", "edge"])
 def test_rest_of_the_guide_runs_with_the_client_wheel(
-    role: str, version: str, client_wheel: Path, secured: SecuredCluster, tmp_path: Path
+    role: str, client_wheel: Path, secured: SecuredCluster, tmp_path: Path
 ) -> None:
-    environment = new_environment(tmp_path / "env", newest_python() if version == "newest" else sys.executable)
+    environment = new_environment(tmp_path / "env")
     install_client(environment, client_wheel)
     python, signer = environment / "bin/python", Signer()
     (keys := tmp_path / "keys.json").write_text(signer.jwks)

@@ -18,7 +18,7 @@ from discovery.client import AsyncClient, Client, Unauthorized
 from harness.cluster.certificates import Authority
 from harness.cluster.nodes import free_port
 from harness.cluster.nodes import request as http_request
-from harness.cluster.requirements import require_client, require_tool
+from harness.cluster.requirements import require_client
 from harness.cluster.secured import Host
 from harness.fakes import http_server
 from harness.guides import Page
@@ -273,7 +273,7 @@ def test_repeated_stop_signal_leaves_no_instance_or_token(node, agent, client, j
 @pytest.fixture
 def uwsgi():
     """Return the guide's command, in two parts: ``discovery run`` and uWSGI."""
-    program = require_tool("uwsgi_python3", "uwsgi-plugin-python3")
+    program = require_client("uwsgi")
     command = for_server(GUIDE.blocks("uWSGI")[0].text).replace("--module wsgi", "--module app:app")
     run, arguments = command.replace(" :", " 127.0.0.1:").split("uwsgi")
     return f"{sys.executable} -m {run}", program + arguments

@@ -14,7 +14,6 @@ from typing import Final
 from discovery import limits
 from discovery.agent.files.model import TOO_DEEP
 
-# Before 3.11.5, Python skips the text that the last alternative of a possessive group has matched in part.
 _TOKEN: Final = re.compile(
     r"""(?:/\*.*?\*/|(?:\#|//)[^\n]*+|\s++)*+
     (?:(?P<punctuation>[][{},=])

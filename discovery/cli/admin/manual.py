@@ -124,7 +124,7 @@ def _options(context: click.Context) -> list[tuple[str, str]]:
 
 def _paragraphs(text: str | None) -> Iterator[tuple[str, bool]]:
     """Yield each paragraph of a help text, and whether it keeps its line breaks. Click marks that with a backspace."""
-    text = inspect.cleandoc(text or "")  # Python 3.13 and newer have already removed a docstring's indentation
+    text = inspect.cleandoc(text or "")
     for paragraph in filter(None, re.split(r"\n\s*\n", text)):
         first, _, rest = paragraph.strip("\n").partition("\n")
         yield (rest, True) if first.strip() == "\b" else (" ".join(paragraph.split()), False)

@@ -109,7 +109,7 @@ async def _balance(
 
 def _waited_for_pool(error: BaseException) -> bool:
     """Return whether the time ran out in the application's full pool. aiohttp has no separate exception for that."""
-    while isinstance(error, TimeoutError) and error.__context__ is not None:  # Python 3.11.2 sets no __cause__
+    while isinstance(error, TimeoutError) and error.__context__ is not None:
         error = error.__context__
     functions = [frame.f_code.co_name for frame, _ in traceback.walk_tb(error.__traceback__)]
     return "_wait_for_available_connection" in functions

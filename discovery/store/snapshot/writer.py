@@ -350,7 +350,9 @@ def change_rows(change_sets: Iterable[ChangeSet], convert: Converter | None = No
                 change.namespace,
                 change.service,
                 change.name,
-                *records,
+                records[0],
+                records[1],
+                records[2],
                 change.reason,
             )
 

@@ -23,4 +23,4 @@ def test_old_python_is_rejected_before_any_import(monkeypatch, capsys) -> None:
     with pytest.raises(SystemExit) as caught:
         main()
     assert caught.value.code == 2
-    assert capsys.readouterr().err == "error: discovery needs Python 3.11 or newer; this is 3.10\n"
+    assert capsys.readouterr().err == "error: discovery needs Python 3.15 or newer; this is 3.10\n"

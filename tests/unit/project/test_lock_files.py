@@ -31,7 +31,7 @@ def test_conda_packages_are_pinned():
         assert re.fullmatch(r"([a-z0-9-]+=[0-9.]+\n)+", (LOCKS / name).read_text())
 
 
-@pytest.mark.parametrize("name", ["conda-python-amd64.txt", "conda-python-arm64.txt", "conda-python-previous.txt"])
+@pytest.mark.parametrize("name", ["conda-python-amd64.txt", "conda-python-arm64.txt"])
 def test_bundled_python_is_pinned_with_hashes(name):
     assert re.fullmatch(r"([\w-]+=[\w.]+=\w+ sha256:[0-9a-f]{64}\n)+", (LOCKS / name).read_text())
 
