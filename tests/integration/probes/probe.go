@@ -36,8 +36,7 @@ func main() {
 		start := time.Now()
 		records, err := lookup(name)
 		line := result{Name: name, Records: records, Seconds: time.Since(start).Seconds()}
-		var dnsError *net.DNSError
-		if errors.As(err, &dnsError) && dnsError.IsNotFound {
+		if dnsError, ok := errors.AsType[*net.DNSError](err); ok && dnsError.IsNotFound {
 			line.Error = "not found"
 		} else if err != nil {
 			line.Error = err.Error()
