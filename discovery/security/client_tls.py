@@ -12,7 +12,6 @@ import os
 import socket
 import ssl
 import time
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Self
 
@@ -95,9 +94,9 @@ class PemFiles(NamedTuple):
         password: of the key. With ``None``, OpenSSL asks for it on the terminal.
     """
 
-    ca: user_files.UserPath | None = None
-    cert: user_files.UserPath | None = None
-    key: user_files.UserPath | None = None
+    ca: str | Path | None = None
+    cert: str | Path | None = None
+    key: str | Path | None = None
     ca_label: str = ""
     cert_label: str = ""
     password: str | None = None
@@ -187,7 +186,7 @@ class ReloadingContext(ssl.SSLContext):
         return self.current().wrap_bio(*args, **kwargs)
 
 
-context_of: Final[Callable[[PemFiles], ReloadingContext]] = functools.lru_cache(_CONTEXTS_MAX)(ReloadingContext)
+context_of: Final = functools.lru_cache(_CONTEXTS_MAX)(ReloadingContext)
 """Return the process's context for some :class:`PemFiles`. Raises OSError if they have never been valid."""
 
 
