@@ -298,7 +298,7 @@ def add_launchers(tree: Path, build: str, architecture: Architecture) -> None:
     for name, entry_point in PROJECT["scripts"].items():
         program = tree / "bin" / name
         macros = (f'-DNAME="{name}"', f'-DVERSION="{build}"')
-        run(architecture.tool("gcc"), *COMPILER_OPTIONS, *macros, "-o", program, HERE / "launcher.c")
+        run(architecture.tool("gcc"), "-std=gnu2x", *COMPILER_OPTIONS, *macros, "-o", program, HERE / "launcher.c")
         strip(program, architecture)
         needed_libraries(program)
         script = fill("launcher.py", NAME=name, VERSION=build, MODULE=entry_point.removesuffix(":main"))

@@ -2,6 +2,9 @@
  *
  * bundle.py defines NAME and VERSION, and appends launcher.py as a ZIP archive, which Python can run.
  * A shell script would not do: a shell drops variables such as spring.profiles.active, which `discovery run` must pass on.
+ *
+ * This is C23, as far as Debian 12's cross compiler for arm64 knows it: that GCC 12 needs -std=gnu2x, and has no nullptr.
+ * Avoid scanf and strtol, whose C23 versions need glibc 2.38. The bundle must run with glibc 2.34.
  */
 #include <limits.h>
 #include <stdio.h>
