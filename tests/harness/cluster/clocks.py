@@ -67,7 +67,7 @@ def build(gcc: str, folder: Path) -> Path:
     """Compile the shim and return the path of the shared library."""
     source, library = folder / "clock.c", folder / "clock.so"
     source.write_text(SOURCE)
-    subprocess.run([gcc, "-O2", "-shared", "-fPIC", "-o", library, source], check=True)  # noqa: S603
+    subprocess.run([gcc, "-std=gnu23", "-O2", "-shared", "-fPIC", "-o", library, source], check=True)  # noqa: S603
     return library
 
 
