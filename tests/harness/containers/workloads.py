@@ -122,7 +122,7 @@ mkdir bin etc run
 cp /etc/passwd /etc/group /etc/nsswitch.conf etc/
 cp /usr/bin/busybox bin/
 for applet in $(busybox --list | grep -vx busybox); do ln -s busybox "bin/$applet"; done
-{compiler} -Wall -Werror -o bin/identity -x c -
+{compiler} -std=gnu23 -Wall -Werror -o bin/identity -x c -
 {script}
 printf '#!/bin/sh\\nexec %s\\n' {command} >bin/start
 chmod +x bin/start
