@@ -51,11 +51,16 @@ while read -r target kind options; do
 done <{folder}/hierarchies
 cp -a /etc {folder}/etc
 mount --bind {folder}/etc /etc
-for target in /run /var/lib /var/log /opt; do mount -t tmpfs tmpfs $target; done
-mkdir -p /run/lock /opt/tree /opt/packages /opt/python /opt/discovery/bin
-cp -rL {root}/discovery /opt/tree && chmod -R a+rX /opt/tree
-mount --bind {packages} /opt/packages
-mount --bind {prefix} /opt/python
+# Fill the new /opt before it hides the machine's, which can hold the tests' Python.
+opt={folder}/opt
+mount --mkdir -t tmpfs tmpfs $opt
+mkdir -p $opt/tree $opt/packages $opt/python $opt/discovery/bin
+cp -rL {root}/discovery $opt/tree && chmod -R a+rX $opt/tree
+mount --bind {packages} $opt/packages
+mount --bind {prefix} $opt/python
+mount --move $opt /opt
+for target in /run /var/lib /var/log; do mount -t tmpfs tmpfs $target; done
+mkdir /run/lock
 printf '#!/bin/sh\\nexec /opt/python/bin/{python} -P -m discovery "$@"\\n' >/opt/discovery/bin/discovery
 chmod +x /opt/discovery/bin/discovery
 rm -rf /etc/systemd/system && mkdir /etc/systemd/system
