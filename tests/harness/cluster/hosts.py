@@ -8,7 +8,6 @@ The bridge has its own namespace, so the machine's links and firewall rules are 
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import itertools
 import os
 import subprocess
@@ -21,7 +20,6 @@ from harness.cluster.nodes import Cluster, Node
 NETWORK: Final = "10.77.0"
 SECRET: Final = "a secret of the test's cluster"  # noqa: S105
 HTTP_PORT, DNS_PORT, RAFT_PORT = 8500, 8600, 8300
-_CLONE_NEWNET: Final = 0x40000000
 _TABLE: Final = "bridge cuts"
 _numbers: Final = itertools.count()
 
@@ -151,19 +149,11 @@ def run(*argv: str, text: str | None = None) -> None:
 def in_namespace(name: str) -> Iterator[None]:
     """Run this thread, and the threads and processes it starts, in a network namespace during the block."""
     with open("/proc/thread-self/ns/net") as original, (Path("/run/netns") / name).open() as target:
-        enter_namespace(target.fileno())
+        os.setns(target, os.CLONE_NEWNET)
         try:
             yield
         finally:
-            enter_namespace(original.fileno())
-
-
-def enter_namespace(namespace: int) -> None:
-    """Move this thread into a network namespace with ``setns(2)``. ``os.setns`` needs Python 3.12."""
-    library = ctypes.CDLL(None, use_errno=True)
-    if library.setns(namespace, _CLONE_NEWNET):
-        number = ctypes.get_errno()
-        raise OSError(number, os.strerror(number))
+            os.setns(original, os.CLONE_NEWNET)
 
 
 @contextlib.contextmanager

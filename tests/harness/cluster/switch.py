@@ -25,7 +25,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from harness.cluster.hosts import Hosts, enter_namespace, run
+from harness.cluster.hosts import Hosts, run
 
 FRAME_BYTES_MAX: Final = 65_536
 QUEUED_FRAMES_MAX: Final = 100_000  # further frames are dropped, as on a real switch
@@ -93,7 +93,7 @@ class Switch:
 def _tap(namespace: str) -> int:
     """Create a TAP device ``eth0`` in a namespace and return its descriptor. This process stays in the namespace."""
     with (Path("/run/netns") / namespace).open() as handle:
-        enter_namespace(handle.fileno())
+        os.setns(handle, os.CLONE_NEWNET)
     device = os.open("/dev/net/tun", os.O_RDWR | os.O_CLOEXEC | os.O_NONBLOCK)
     fcntl.ioctl(device, _TUNSETIFF, struct.pack("16sH22x", b"eth0", _IFF_TAP | _IFF_NO_PI))
     return device
