@@ -2,7 +2,11 @@
 # editable mode. The setup runs again when a lock file changes. INSTALL=wheel installs the built wheel instead of the tree.
 
 SHELL := /bin/bash
-export PYTHON ?= python3
+# A distribution's python3 is often too old, so prefer the command with the version in its name.
+ifndef PYTHON
+PYTHON := $(shell python3.15 -V >/dev/null 2>&1 && echo python3.15 || echo python3)
+endif
+export PYTHON
 INSTALL ?= editable
 VENV := .venv
 BIN := $(VENV)/bin
@@ -58,7 +62,7 @@ export PYTHONSAFEPATH := 1
 # The tests start hundreds of processes. Without cached bytecode, each would take twice as long to start.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help run test test-slow test-slow-integration test-slow-unit test-all slow-list test-setup test-system test-long check lint types coverage mutate simulate bench soak docs fmt man manifests freeze dist-chart protos pictures packages arm64-tools lintian-tools qemu-tools clients programs slow-programs layers wheels dist dist-python previous-package unpacked-package lock clean
+.PHONY: help run test test-slow test-slow-integration test-slow-unit test-all slow-list test-setup test-system test-long check lint types coverage mutate simulate bench soak docs fmt man manifests freeze dist-chart protos pictures packages arm64-tools lintian-tools qemu-tools clients programs slow-programs layers wheels dist dist-python unpacked-package lock clean
 
 help:
 	@echo 'Everyday'
@@ -147,8 +151,7 @@ endif
 
 # The parts run one after another, because some measure speed. A failed part does not stop the others.
 test-long: export TESTS_FULL := 1
-test-long: $(if $(findstring packages,$(or $(T),$(PARTS))),previous-package lintian-tools)
-test-long: $(if $(findstring fresh,$(or $(T),$(PARTS))),$(CLIENTS)/pythons/done)
+test-long: $(if $(findstring packages,$(or $(T),$(PARTS))),dist lintian-tools)
 test-long: $(if $(findstring oldest,$(or $(T),$(PARTS))),$(OLDEST_STAMP))
 test-long: $(if $(findstring container_calls,$(or $(T),$(PARTS))),dist)
 test-long: $(if $(findstring service_addresses,$(or $(T),$(PARTS))),dist)
@@ -253,7 +256,6 @@ lock:
 	uv pip compile $(COMPILE) --group pyproject.toml:oldest -o $(OLDEST_LOCK)
 	locked=$$($(PYTHON) packaging/bundle.py lock 3.15 amd64) && echo "$$locked" >requirements/conda-python-amd64.txt
 	locked=$$($(PYTHON) packaging/bundle.py lock 3.15 arm64) && echo "$$locked" >requirements/conda-python-arm64.txt
-	locked=$$($(PYTHON) packaging/bundle.py lock 3.13 amd64) && echo "$$locked" >requirements/conda-python-previous.txt
 	npm install --prefix requirements/npm --package-lock-only --ignore-scripts --omit-lockfile-registry-resolved --no-audit --no-fund
 	$(PYTHON) -c 'import json, pathlib; file = pathlib.Path("$(NPM_LOCK)"); lock = json.loads(file.read_text()); \
 		[package.pop("funding", None) for package in lock["packages"].values()]; file.write_text(json.dumps(lock, indent=2) + "\n")'
@@ -266,7 +268,7 @@ clean:
 
 # The source is compiled during the download. Otherwise each node of the first `make run` would compile it.
 $(UV_STAMP):
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 15) and "Python 3.15 or newer is required. Select one with: make PYTHON=python3.15")'
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 15) and "Python 3.15 or newer is required. Put python3.15 on the PATH, or run: make PYTHON=/path/to/python3.15")'
 	@echo 'Creating $(VENV), and fetching the installer.' >&2
 	@test -x $(BIN)/python || $(PYTHON) -m venv --without-pip $(VENV)
 	@$(PYTHON) -m compileall -q $(SOURCES) & requirements/install && wait
@@ -307,7 +309,7 @@ $(MUTATION_STAMP): | $(UV_STAMP)
 	@$(call install,$(VENV)) --require-hashes -r $(MUTATION_LOCK) --target $(@D)
 	@touch $@
 
-# The lower bounds of all dependencies. Some have no wheels for a Python newer than 3.13.
+# The lower bounds of all dependencies.
 $(OLDEST_STAMP): | $(UV_STAMP)
 	@rm -rf $(@D)
 	@$(call install,$(VENV)) --require-hashes -r $(OLDEST_LOCK) --target $(@D)
@@ -334,7 +336,7 @@ $(CLIENTS_STAMP): | packages $(UV_STAMP)
 	@rm -f $(CLIENTS)/.installed-* && touch $@
 
 # Programs from conda-forge, programs that were written for Consul, and gRPC clients. Only the long tests use the slow builds.
-programs: $(CLIENTS)/bin/consul $(CLIENTS)/bin/helm $(CLIENTS)/bin/consul-go-client $(CLIENTS)/newest
+programs: $(CLIENTS)/bin/consul $(CLIENTS)/bin/helm $(CLIENTS)/bin/consul-go-client
 SLOW_PROGRAMS := envoy-oldest nomad consul-template orders.jar eureka-client.jar eureka-server.jar grpc-client.jar grpc-go-client grpc-node-client steady
 slow-programs: $(addprefix $(CLIENTS)/bin/,$(SLOW_PROGRAMS)) $(CLIENTS)/kubernetes-crds
 
@@ -360,9 +362,6 @@ $(addprefix $(CLIENTS)/bin/,consul consul-go-client etcd-newest bench-client cor
 $(CLIENTS)/bin/helm: requirements/conda-helm.txt
 	@tests/install-programs helm
 
-$(CLIENTS)/pythons/done: pyproject.toml $(UV_LOCK) $(IMAGE_LOCK) $(RUN_LOCK) $(LOCK)
-	@tests/install-programs pythons
-
 # Linux 5.10 and the network programs of its time.
 $(CLIENTS)/debian-11/done: | packages
 	@tests/install-programs debian-11
@@ -371,22 +370,10 @@ $(CLIENTS)/debian-11/done: | packages
 layers: $(STAMP) packages
 	@tests/install-layers
 
-# The package and the archive from which the long tests upgrade: this source with an older Python.
-previous-package: dist
-	@rm -rf $(CLIENTS)/$@ && install -D -t $(CLIENTS)/$@ dist/discovery-*.whl
-	$(BIN)/python packaging/bundle.py build $(CLIENTS)/$@ --revision 0 --python-lock requirements/conda-python-previous.txt
-
 # The archive that the benchmarks run.
 unpacked-package: dist
 	@rm -rf $(CLIENTS)/package && mkdir -p $(CLIENTS)/package
 	@tar -xzf dist/discovery-*-linux-$$(uname -m).tar.gz --strip-components=1 -C $(CLIENTS)/package
-
-# A virtual environment of the newest Python with the runtime packages.
-$(CLIENTS)/newest: $(RUN_LOCK) $(CLIENTS)/bin/consul | $(UV_STAMP)
-	@rm -rf $@
-	@if [ -x $(CLIENTS)/bin/python-newest ]; then \
-		$(CLIENTS)/bin/python-newest -m venv $@ && $(call install,$@) --require-hashes -r $< || { rm -rf $@; exit 1; }; \
-	fi
 
 # The packages from which the tests build the container image without network access.
 wheels: $(WHEELS_STAMP)

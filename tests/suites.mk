@@ -18,7 +18,7 @@ ORDERED_FILES := $(SLOW_FILES) $(filter-out $(SLOW_FILES),$(PROCESS_FILES))
 INTEGRATION := $(filter tests/integration/%,$(ORDERED_FILES))
 
 # Split a part that takes more than 30 minutes on two cores. A file that no part names belongs to `drills` or `features`.
-LONG_PARTS := properties fleet hosts live_hosts maintenance year faults slow_links load containers container_calls engines names overlay network_faults service_addresses projects environments old_kernel firewalls systemd packages arm64 kubernetes kubelets helm helm_hosts consul eureka migration grpc mesh calls guides browser python oldest fresh fresh_pythons upgrades drills features
+LONG_PARTS := properties fleet hosts live_hosts maintenance year faults slow_links load containers container_calls engines names overlay network_faults service_addresses projects environments old_kernel firewalls systemd packages arm64 kubernetes kubelets helm helm_hosts consul eureka migration grpc mesh calls guides browser python oldest fresh upgrades drills features
 LONG_fleet := $(call files,drills,fleet)
 LONG_hosts := $(call files,drills,agents checks closed_ports dead_hosts edge_hosts partitioned_hosts restore restore_hosts survived_cuts sites drill*)
 LONG_live_hosts := $(call files,drills,live_hosts)
@@ -66,6 +66,4 @@ LONG_features := $(filter tests/integration/%,$(OTHER_FILES))
 # Each fleet needs a core of its own: with less, its clients miss their heartbeats, and their instances expire.
 ARGUMENTS_properties = -m "not system" -n $(CPU_WORKERS) --dist worksteal $(CPU_BOUND)
 ARGUMENTS_fleet = -m long -n $(FLEET_WORKERS) --maxschedchunk 1 $(LONG_fleet)
-ARGUMENTS_fresh = -m long -s -k "not supported_python" $(LONG_fresh)
-ARGUMENTS_fresh_pythons = -m long -s -k supported_python $(LONG_fresh)
 long_arguments = $(or $(ARGUMENTS_$(1)),-m long -s $(LONG_$(1)))

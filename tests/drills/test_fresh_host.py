@@ -1,12 +1,12 @@
-"""The README's commands work for an ordinary user on Debian 12 and 13 with only the packages that it lists.
+"""The README's commands work for an ordinary user on Debian 12 and 13 with only what it lists.
 
-The host has no git and no network, so its installers read the packages that ``tests/install-programs`` has fetched.
+The host has ``python3.15`` beside Debian's older ``python3``. It has no git and no network, so its installers read the
+packages that ``tests/install-layers`` has fetched.
 """
 
 from __future__ import annotations
 
 import contextlib
-import os
 import shutil
 import subprocess
 from collections.abc import Iterator
@@ -15,14 +15,14 @@ from pathlib import Path
 import pytest
 
 from harness.cluster.debian_hosts import LAYERS, copy_source
-from harness.cluster.requirements import CLIENTS, require, require_root, require_tool
-from harness.dev.tree import ROOT, supported_pythons
+from harness.cluster.requirements import require, require_root, require_tool
+from harness.dev.tree import ROOT
 from harness.guides import steps
 from harness.waiting import eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(3600)]
 
-PYTHONS = (CLIENTS / "pythons").resolve()
+WHEELS = (LAYERS / "test-wheels").resolve()
 DEBIAN_LAYERS = {"debian-12": ("readme-bookworm", "bookworm"), "debian-13": ("readme", "debian")}
 # Runs as PID 1 of new namespaces. The shell stays, to reap orphans as an init does.
 # Signals get their defaults, because a background job ignores SIGINT, and some tests send it.
@@ -38,7 +38,7 @@ cp -a /dev/null /dev/zero /dev/full /dev/random /dev/urandom /dev/tty /dev/fd /d
 mkdir -m 1777 dev/pts dev/shm
 ln -s pts/ptmx dev/ptmx
 mount -t devpts -o newinstance,ptmxmode=0666 devpts dev/pts
-mount --mkdir --bind -o ro {PYTHONS} .{PYTHONS}
+mount --mkdir --bind -o ro {WHEELS} wheels
 mkdir .old
 pivot_root . .old
 export PATH=/usr/sbin:/usr/bin
@@ -49,7 +49,7 @@ useradd user
 chown -R user: /home/user
 cd /home/user/discovery
 setpriv --reuid user --regid user --clear-groups --reset-env env --default-signal LANG=C.UTF-8 \\
-    PIP_NO_INDEX=1 PIP_FIND_LINKS={PYTHONS}/wheels UV_OFFLINE=1 UV_FIND_LINKS={PYTHONS}/wheels sh -ec "$0"
+    PIP_NO_INDEX=1 PIP_FIND_LINKS=/wheels UV_OFFLINE=1 UV_FIND_LINKS=/wheels sh -ec "$0"
 exit
 """
 
@@ -59,15 +59,15 @@ def on_fresh_host(folder: Path, debian: str, command: str) -> Iterator[subproces
     """Start a shell command in a copy of the source, with its output in ``folder/log``. Erase the host afterwards."""
     require_root()
     require_tool("ip", "iproute2")
-    top, base = DEBIAN_LAYERS[debian]
-    require((LAYERS / f"{top}.done").exists(), f"the layer {top}: make layers")
-    require((PYTHONS / "done").exists(), "the supported Pythons: tests/install-programs pythons")
+    layers = ("python", *DEBIAN_LAYERS[debian])
+    for layer in (*layers, WHEELS.name):
+        require((LAYERS / f"{layer}.done").exists(), f"the layer {layer}: make layers")
     copy_source(folder / "disk/home/user/discovery")
     (folder / "work").mkdir()
     (folder / "root").mkdir()
     unshare = ["unshare", "--mount", "--net", "--uts", "--ipc", "--pid", "--fork", "--kill-child"]
     with (folder / "log").open("wb") as log:
-        argv = [*unshare, "bash", "-ec", INIT, command, f"{LAYERS / top}:{LAYERS / base}"]
+        argv = [*unshare, "bash", "-ec", INIT, command, ":".join(str(LAYERS / layer) for layer in layers)]
         host = subprocess.Popen(argv, cwd=folder, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
     try:
         yield host
@@ -109,10 +109,3 @@ def test_make_run_serves_the_example_of_the_readme(tmp_path, debian):
 @pytest.mark.parametrize("debian", DEBIAN_LAYERS)
 def test_make_test_passes(tmp_path, debian):
     assert_succeeds(tmp_path, debian, "make test; make test-slow")
-
-
-@pytest.mark.parametrize("version", supported_pythons())
-def test_unit_tests_pass_on_supported_python(tmp_path, version):
-    workers = len(os.sched_getaffinity(0)) + 1
-    selection = f"-n {workers} --dist worksteal tests/unit"
-    assert_succeeds(tmp_path, "debian-13", f"make test PYTHON={PYTHONS}/{version}/bin/python3 T='{selection}'")

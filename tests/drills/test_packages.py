@@ -1,6 +1,6 @@
 """The package and the archive of ``make dist``, used as the manual says on Debian hosts without Python or a network.
 
-``make previous-package`` builds the same source with an older Python. The upgrades start from that build.
+The upgrades start from the files of the previous release, which has an older Python.
 """
 
 from __future__ import annotations
@@ -34,14 +34,16 @@ from harness.cluster.debian_hosts import (
 from harness.cluster.dns_query import query_dns
 from harness.cluster.nodes import request, running_node
 from harness.cluster.releases import PREVIOUS
-from harness.cluster.requirements import CLIENTS, require, require_tool
+from harness.cluster.requirements import require, require_tool
+from harness.containers.platform import dist_of
 from harness.dev.tree import ROOT
 from harness.waiting import eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1200)]
 
 TIMEOUT_S = 120
-DIST, PREVIOUS_DIST = ROOT / "dist", CLIENTS / "previous-package"
+DIST = ROOT / "dist"
+PYTHON, PREVIOUS_PYTHON = "3.15", "3.14"
 ADDRESS = "10.1.2.3"
 REGISTER = f"discovery register web --id web-0 --address {ADDRESS} --port http=8080 --ttl none"
 DNS = ("127.0.0.1", 8600)
@@ -51,14 +53,12 @@ SLEEP = "sh -c 'trap exit TERM; sleep 100000 & wait'"
 
 @contextlib.contextmanager
 def booted(folder: Path, names: Sequence[str], system: Sequence[str]) -> Iterator[list[Host]]:
-    """Boot hosts that have the current files in /dist, and the earlier ones in /previous."""
-    require(
-        (DIST / "SHA256SUMS").exists() and (PREVIOUS_DIST / "SHA256SUMS").exists(), "packages: make previous-package"
-    )
+    """Boot hosts that have the current files in /dist, and those of the previous release in /previous."""
+    require((DIST / "SHA256SUMS").exists(), "packages: make dist")
     with debian_hosts(folder, names, boot=False) as hosts:
         for host in hosts:
             host.system = system
-            host.mounts |= {"/dist": DIST, "/previous": PREVIOUS_DIST}
+            host.mounts |= {"/dist": DIST, "/previous": dist_of(PREVIOUS)}
         boot_all(hosts)
         yield hosts
 
@@ -207,12 +207,12 @@ def test_package_gives_a_cluster_that_serves_through_an_upgrade_and_keeps_its_da
         pids = [host.show("MainPID") for host in hosts]
         with no_failed_lookups(hosts):
             for host in hosts:
-                assert running_pythons(host) == {"3.13"}
+                assert running_pythons(host) == {PREVIOUS_PYTHON}
                 follow(host, "upgrade.md", "Upgrade the package")
-                assert running_pythons(host) == {"3.14"}
+                assert running_pythons(host) == {PYTHON}
                 assert len(host.output("ls /opt/discovery/versions").split()) == 1
         assert [host.show("MainPID") for host in hosts] == pids
-        assert running_pythons(n2, "discovery-attend") == {"3.14"}
+        assert running_pythons(n2, "discovery-attend") == {PYTHON}
         check_tracking(hosts, n2, "podman")
         worker.reboot()
         wait_for([worker], "web", [ADDRESS])
@@ -250,7 +250,7 @@ def test_archive_gives_a_cluster_on_debian_12_that_serves_through_an_upgrade(tmp
         with no_failed_lookups(hosts):
             for host in hosts:
                 follow_in_directory(host, "upgrade.md", "Upgrade the archive", "/dist")
-                assert running_pythons(host) == {"3.14"}
+                assert running_pythons(host) == {PYTHON}
                 assert len(host.output(f"ls {directories[host]}/versions").split()) == 1
         check_tracking(hosts, hosts[1], "docker")
 
@@ -265,7 +265,7 @@ def test_hosts_of_the_previous_release_move_from_pip_to_the_package_while_they_s
             for host in hosts:
                 follow(host, "upgrade.md", "Upgrade the package")
                 host.output("".join(code_blocks("upgrade.md", "Move from pip to the package")))
-                assert running_pythons(host) == {"3.14"}
+                assert running_pythons(host) == {PYTHON}
                 assert host.output("ls /opt/discovery").split() == ["bin", "libexec", "package", "versions"]
         for host in hosts:
             host.reboot()
@@ -291,11 +291,11 @@ def test_refused_upgrade_leaves_every_process_its_files(tmp_path: Path) -> None:
         host.output(f"kill -KILL {node}")
         eventually(lambda: node not in host.output("cat /srv/data/lock").split(), TIMEOUT_S, "a new node process")
         wait_until_healthy(host)
-        assert running_pythons(host) == {"3.13"}
+        assert running_pythons(host) == {PREVIOUS_PYTHON}
 
         app = host.show("MainPID", "app")
         assert re.search(rf"still run discovery \S+: {app}\.", host.output("dpkg --configure discovery"))
-        assert running_pythons(host) == {"3.14"}
+        assert running_pythons(host) == {PYTHON}
         host.output("systemctl stop app; /opt/discovery/libexec/prune")
         assert len(host.output("ls /opt/discovery/versions").split()) == 1
 
@@ -345,11 +345,11 @@ class TestPolicyRcD:
         printed = host.output("dpkg --install /dist/*_amd64.deb")
 
         assert self.processes(host) == before
-        assert running_pythons(host) == {"3.13"}
+        assert running_pythons(host) == {PREVIOUS_PYTHON}
         assert "Run `discovery upgrade`" in printed
 
         host.output("discovery upgrade")
-        assert running_pythons(host) == {"3.14"}
+        assert running_pythons(host) == {PYTHON}
 
     def test_policy_decides_for_each_unit(self, host: Host) -> None:
         policy = '#!/bin/sh\n[ "$*" != "discovery-sync@a.service restart" ] || exit 101\n'
@@ -420,7 +420,7 @@ class TestInstalledPackage:
 
     def test_daemon_ignores_the_python_settings_of_its_caller(self, host: Host) -> None:
         host.write("/srv/lib/msgspec.py", "raise SystemExit('the module of the caller')")
-        host.write("/root/.local/lib/python3.14/site-packages/usercustomize.py", "raise SystemExit('user site')")
+        host.write(f"/root/.local/lib/python{PYTHON}/site-packages/usercustomize.py", "raise SystemExit('user site')")
         assert "n1 is ready" in host.output("cd /srv/lib; PYTHONPATH=/srv/lib PYTHONHOME=/srv discovery init")
         assert host.show("ActiveState") == "inactive"
         host.output("kill $(pgrep --exact discovery); while pgrep -f [/]versions/; do sleep 0.1; done")
