@@ -77,7 +77,9 @@ def _add_python(tar: tarfile.TarFile) -> None:
         *extensions,
         *(path for path in (library / "lib-dynload").glob("*.so") if "tkinter" not in path.name),
     ]
-    for path in sorted(_libraries(modules)):
+    # A Python with its own libraries reaches one by several paths, and an archive must have each name only once.
+    by_name = {path.name: path for path in sorted(_libraries(modules))}
+    for path in by_name.values():
         loader = path.name.startswith("ld-linux")
         tar.add(path.resolve(), str(path).lstrip("/") if loader else f"lib/{_triplet()}/{path.name}")
 
