@@ -273,7 +273,7 @@ def test_repeated_stop_signal_leaves_no_instance_or_token(node, agent, client, j
 @pytest.fixture
 def uwsgi():
     """Return the guide's command, in two parts: ``discovery run`` and uWSGI."""
-    program = require_client("uwsgi")
+    program = require_client("pyuwsgi")
     command = for_server(GUIDE.blocks("uWSGI")[0].text).replace("--module wsgi", "--module app:app")
     run, arguments = command.replace(" :", " 127.0.0.1:").split("uwsgi")
     return f"{sys.executable} -m {run}", program + arguments
