@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster.requirements import require_client, require_npm, require_tool
+from harness.cluster.requirements import require_client, require_npm, require_toolchain
 from harness.consul.deployment import NAMES, Deployment, deployment
 from harness.consul.host import Host
 from harness.consul.services import WAIT_S, WEB_PORT, registered, wait_passing, web_server
@@ -78,7 +78,7 @@ def test_library_registers_one_id_on_two_hosts(site: Deployment, replicas: list[
     if service == "py":
         command = [require_client(), PROGRAMS / "py_consul.py"]
     else:
-        command = [require_tool("node", "nodejs"), PROGRAMS / "node_consul.js", require_npm("consul")]
+        command = [require_toolchain("node"), PROGRAMS / "node_consul.js", require_npm("consul")]
     reader = site["n5"]
     try:
         assert on_each(replicas, lambda host: host.run(*command, host.name, host.address).stdout) == ["done\n"] * 2

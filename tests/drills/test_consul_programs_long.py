@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster.requirements import require_client, require_tool
+from harness.cluster.requirements import require_client, require_toolchain
 from harness.consul.deployment import Deployment, deployment
 from harness.consul.host import Host
 from harness.consul.services import WAIT_S, registered, wait_passing
@@ -54,7 +54,7 @@ def refresh_seconds(writer: Host, replicas: list[Host], greeting: str) -> float:
 def test_spring_replicas_find_each_other_and_refresh_their_configuration(
     site: Deployment, print_result: Callable[[str], None]
 ) -> None:
-    command = require_tool("java", "default-jdk-headless"), "-jar", require_client("orders.jar")
+    command = require_toolchain("java"), "-jar", require_client("orders.jar")
     node, edge, reader = site["n2"], site["n4"], site["n5"]
     reader.call("PUT", "/v1/kv/config/orders/greeting", b"hello")
     with node.running(*command) as first, edge.running(*command):

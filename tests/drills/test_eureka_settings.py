@@ -7,7 +7,7 @@ import subprocess
 
 import pytest
 
-from harness.cluster.requirements import require_npm, require_tool
+from harness.cluster.requirements import require_npm, require_toolchain
 from harness.cluster.walkthrough import EDGE, operating
 from harness.eureka.programs import name_hosts, node_app, spring_app
 from harness.guides import Page
@@ -76,7 +76,7 @@ def node_example_in_an_outage():
         }});
     """
     return subprocess.run(
-        [require_tool("node", "nodejs")], input=script, capture_output=True, text=True, timeout=WAIT_S, check=False
+        [require_toolchain("node")], input=script, capture_output=True, text=True, timeout=WAIT_S, check=False
     )
 
 

@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 from harness.cluster.build import OUT, build, cache
-from harness.cluster.requirements import require_tool
+from harness.cluster.requirements import require_toolchain
 from harness.containers.netns import OUTSIDE_ADDRESSES, OUTSIDE_NAME, Container, forwarding_container
 from harness.waiting import eventually
 
@@ -50,19 +50,19 @@ Find = Callable[[str, str], Lookup]
 
 
 def go() -> list[str]:
-    line = [require_tool("go", "golang-go"), "build", "-tags", "netgo", "-o", OUT]
+    line = [require_toolchain("go"), "build", "-tags", "netgo", "-o", OUT]
     settings = {"CGO_ENABLED": "0", "GO111MODULE": "off", "GOTOOLCHAIN": "local", "GOCACHE": str(cache() / "go")}
     return [str(build(PROBES / "probe.go", line, {**settings, "GOFLAGS": ""}))]
 
 
 def java() -> list[str]:
-    classes = build(PROBES / "Probe.java", [require_tool("javac", "default-jdk-headless"), "-d", OUT])
+    classes = build(PROBES / "Probe.java", [require_toolchain("javac"), "-d", OUT])
     quick = ("-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xshare:auto")
-    return [require_tool("java", "default-jdk-headless"), *quick, "-cp", str(classes), "Probe"]
+    return [require_toolchain("java"), *quick, "-cp", str(classes), "Probe"]
 
 
 def nodejs() -> list[str]:
-    return [require_tool("node", "nodejs"), str(PROBES / "probe.mjs")]
+    return [require_toolchain("node"), str(PROBES / "probe.mjs")]
 
 
 def python() -> list[str]:
@@ -70,7 +70,7 @@ def python() -> list[str]:
 
 
 def rust() -> list[str]:
-    return [str(build(PROBES / "probe.rs", [require_tool("rustc", "rustc"), "--edition", "2024", "-o", OUT]))]
+    return [str(build(PROBES / "probe.rs", [require_toolchain("rustc"), "--edition", "2024", "-o", OUT]))]
 
 
 COMMANDS: Mapping[str, Callable[[], list[str]]] = {

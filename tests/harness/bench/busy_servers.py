@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from harness.cluster.requirements import require, require_client, require_tool
+from harness.cluster.requirements import require, require_client, require_tool, require_toolchain
 from harness.containers.sandbox import CGROUP_ROOT, TIMEOUT_S
 from harness.waiting import eventually
 
@@ -108,7 +108,7 @@ def _gunicorn(folder: Path, port: int) -> str:
 
 def _jvm(folder: Path, port: int) -> str:
     (folder / "Busy.java").write_text(_JAVA)
-    java = require_tool("java", "default-jdk-headless")
+    java = require_toolchain("java")
     return f"{java} -Xmx64m -XX:TieredStopAtLevel=1 -XX:-UsePerfData {folder}/Busy.java {port} {WORKERS} {RELOAD_S}"
 
 

@@ -22,7 +22,7 @@ import grpc
 from google.protobuf.wrappers_pb2 import StringValue
 
 from harness.cluster.cli import run_cli
-from harness.cluster.requirements import require_client, require_tool
+from harness.cluster.requirements import require_client, require_toolchain
 from harness.waiting import eventually
 
 LANGUAGES: Final = ("java", "go", "node", "python")
@@ -70,7 +70,7 @@ def serve(name: str, address: str) -> tuple[grpc.Server, int]:
 
 def _command(language: str) -> list[str]:
     if language == "java":
-        return [require_tool("java", "default-jre-headless"), "-jar", require_client("grpc-client.jar")]
+        return [require_toolchain("java"), "-jar", require_client("grpc-client.jar")]
     if language == "python":
         return [require_client(), str(Path(__file__).parents[2] / "drills/programs/grpc/client.py")]
     return [require_client(f"grpc-{language}-client")]

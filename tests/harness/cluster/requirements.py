@@ -49,6 +49,13 @@ def require_tool(name: str, package: str) -> str:
     return path
 
 
+def require_toolchain(name: str) -> str:
+    """Return the path of a compiler or a runtime, of which Debian's is too old."""
+    path = shutil.which(name) or ""
+    require(bool(path), f"{name}: docs/internals/testing.md has its version")
+    return path
+
+
 def require_client(name: str = "python") -> str:
     """Return the path of a third-party program (caddy, envoy), or of the Python that has the third-party packages."""
     path = CLIENTS / "bin" / name
@@ -75,4 +82,4 @@ def require_npm(file: str) -> Path:
 def require_node_client(package: str) -> tuple[str, Path]:
     """Return the path of Node.js, and the directory from which it can import the npm ``package``."""
     require_npm(package)
-    return require_tool("node", "nodejs"), CLIENTS / "npm"
+    return require_toolchain("node"), CLIENTS / "npm"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ast
-import re
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
@@ -65,8 +64,3 @@ def module_name(path: Path) -> str:
     """Return the import name of a product or harness file, such as ``discovery.dns.worker`` for ``dns/worker.py``."""
     name = relative(path).removesuffix(".py").removesuffix("/__init__").replace("/", ".")
     return name.removeprefix("tests.") if name.startswith(("discovery", "tests.")) else f"discovery.{name}"
-
-
-def supported_pythons() -> list[str]:
-    """Return the versions of Python that ``pyproject.toml`` lists, such as ``3.11``."""
-    return re.findall(r"Programming Language :: Python :: (3\.\d+)", text_of(ROOT / "pyproject.toml"))

@@ -17,7 +17,7 @@ from typing import Final, Self
 
 from harness.cluster.mesh import Reply, get
 from harness.cluster.processes import children
-from harness.cluster.requirements import require_client, require_npm, require_tool
+from harness.cluster.requirements import require_client, require_npm, require_toolchain
 from harness.cluster.setup_hosts import Machine
 from harness.dev.tree import ROOT
 from harness.waiting import eventually
@@ -85,7 +85,7 @@ class Program:
 
 
 def _java(jar: str, options: Sequence[str] = ()) -> list[str]:
-    return [require_tool("java", "default-jdk-headless"), *_JVM_OPTIONS, *options, "-jar", require_client(jar)]
+    return [require_toolchain("java"), *_JVM_OPTIONS, *options, "-jar", require_client(jar)]
 
 
 def name_hosts(hosts: Sequence[Machine]) -> None:
@@ -124,6 +124,6 @@ def python_app(host: Machine, name: str, port: int, urls: str, *variables: str) 
 
 def node_app(host: Machine, name: str, port: int, url: str, ip_addr: str, trust: Path) -> Program:
     """Start the Node.js application. Its virtual address is ``NAME.shop.example``."""
-    script = require_tool("node", "nodejs"), str(ROOT / "tests/drills/programs/eureka/node_app.js")
+    script = require_toolchain("node"), str(ROOT / "tests/drills/programs/eureka/node_app.js")
     arguments = str(require_npm("eureka-js-client")), url, name, ip_addr, str(port)
     return Program(host, name, port, ["env", f"NODE_EXTRA_CA_CERTS={trust}", *script, *arguments])

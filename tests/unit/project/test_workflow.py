@@ -6,14 +6,16 @@ import pytest
 import yaml
 
 from harness.cluster.requirements import CLIENTS, require
-from harness.dev.tree import ROOT, supported_pythons
+from harness.dev.tree import ROOT
 
 WORKFLOW = ROOT / ".github/workflows/test.yml"
 
 
-def test_workflow_runs_the_test_command_on_each_supported_python():
+def test_workflow_runs_the_test_command_on_the_required_python():
     job = yaml.safe_load(WORKFLOW.read_text())["jobs"]["test"]
-    assert job["strategy"]["matrix"]["python"] == supported_pythons()
+    assert {"python-version-file": ".python-version"} in [step.get("with") for step in job["steps"]]
+    required = (ROOT / ".python-version").read_text().strip()
+    assert f'requires-python = ">={required}"' in (ROOT / "pyproject.toml").read_text()
     assert {"run": "make test"} in job["steps"]
     assert {"run": "make test-slow"} in job["steps"]
 
