@@ -40,8 +40,11 @@ def main() -> None:
     gc.disable()  # imports make little garbage; the group enables it again
     from discovery.cli.root import group
 
-    if isinstance(sys.stdout, io.TextIOWrapper):  # escape characters that the terminal's encoding lacks
-        sys.stdout.reconfigure(errors="backslashreplace")
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        if isinstance(sys.stdout.buffer, io.RawIOBase):  # with PYTHONUNBUFFERED, a signal can cut a write short
+            buffered = io.BufferedWriter(sys.stdout.buffer)
+            sys.stdout = io.TextIOWrapper(buffered, sys.stdout.encoding, line_buffering=True)
+        sys.stdout.reconfigure(errors="backslashreplace")  # for characters that the terminal's encoding lacks
     try:
         group(prog_name="discovery")
     except OSError as error:

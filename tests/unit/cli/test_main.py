@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import os
+import select
+import signal
 import subprocess
 import sys
 
 import pytest
 
 from discovery.cli import main
+from harness.dev.tree import ROOT
 
 
 def test_full_output_device_is_reported_in_one_line() -> None:
@@ -24,3 +28,15 @@ def test_old_python_is_rejected_before_any_import(monkeypatch, capsys) -> None:
         main()
     assert caught.value.code == 2
     assert capsys.readouterr().err == "error: discovery needs Python 3.15 or newer; this is 3.10\n"
+
+
+def test_unbuffered_output_is_whole_after_a_stop_during_a_write():
+    command = [sys.executable, "-P", "-m", "discovery", "manual"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, env=os.environ | {"PYTHONUNBUFFERED": "1"}) as process:
+        select.select([process.stdout], [], [], 60)  # the page does not fit into the pipe, so the write blocks
+        process.send_signal(signal.SIGSTOP)
+        os.waitpid(process.pid, os.WUNTRACED)
+        process.send_signal(signal.SIGCONT)
+        page = process.stdout.read()
+
+    assert page == (ROOT / "docs/discovery.1").read_bytes()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 import sys
 from collections import Counter
@@ -45,7 +46,8 @@ def recorded_counts() -> Counts:
 
 def test_requests_stay_within_their_call_budgets():
     command = [sys.executable, "-P", "-m", call_counts.__name__]  # a node takes over the signals and may exit
-    counts = json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True, timeout=220).stdout)
+    buffered = os.environ | {"PYTHONUNBUFFERED": ""}  # otherwise an interrupted write loses the rest
+    counts = json.loads(subprocess.run(command, env=buffered, stdout=subprocess.PIPE, check=True, timeout=220).stdout)
     assert counts.keys() == BUDGETS.keys()
     assert all(counts.values())
     lines = overruns(counts, recorded_counts())

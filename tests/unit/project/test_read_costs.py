@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 import sys
 from collections import Counter
@@ -22,7 +23,8 @@ def test_every_read_route_is_measured_or_has_a_reason():
 
 def test_small_reads_do_not_grow_with_other_instances():
     command = [sys.executable, "-P", "-m", read_costs.__name__]  # a node takes over the signals and may exit
-    counts = json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True, timeout=220).stdout)
+    buffered = os.environ | {"PYTHONUNBUFFERED": ""}  # otherwise an interrupted write loses the rest
+    counts = json.loads(subprocess.run(command, env=buffered, stdout=subprocess.PIPE, check=True, timeout=220).stdout)
     report = []
     for path in read_costs.SMALL_READS:
         small, large = map(Counter, counts[path])
