@@ -32,8 +32,13 @@ def register(agent: Node, service: str, token: str = "", **fields: object) -> No
     assert agent.request("PUT", REGISTER, {"Name": service, **fields}, headers=headers).status == 200
 
 
+def other_host(secured: SecuredCluster, agent: Node) -> Node:
+    """Return a host that shows the registry. The agent's own also shows the entries that it is trying to restore."""
+    return secured.edge if agent is secured.node else secured.node
+
+
 def deregister_from_another_host(secured: SecuredCluster, agent: Node, service: str) -> None:
-    other = secured.edge if agent is secured.node else secured.node
+    other = other_host(secured, agent)
     assert other.request("PUT", "/v1/catalog/deregister", {"Node": agent.id, "ServiceID": service}).status == 200
 
 
@@ -214,9 +219,11 @@ def test_agent_does_not_restore_an_entry_of_a_revoked_token(secured: SecuredClus
 
     restore(secured, backup)
 
-    eventually(lambda: ports(node, valid) == [80])
+    other = other_host(secured, agent)
+    eventually(lambda: ports(other, valid) == [80])
     eventually(lambda: f"cannot restore service '{revoked}'" in agent.log(), what="the refusal")
-    assert ports(node, revoked) == []
+    assert ports(other, revoked) == []
+    eventually(lambda: ports(agent, revoked) == [])
 
 
 def test_agent_that_is_killed_after_its_response_has_saved_the_proof(secured: SecuredCluster, agent: Host) -> None:
@@ -233,11 +240,12 @@ def test_agent_that_is_killed_after_its_response_has_saved_the_proof(secured: Se
 
     restore(secured, backup)
 
-    eventually(lambda: ports(node, valid) == [80])
-    eventually(
-        lambda: f"cannot restore service '{revoked}'" in agent.log() or ports(node, revoked), what="the decision"
-    )
-    assert ports(node, revoked) == []
+    other = other_host(secured, agent)
+    eventually(lambda: ports(other, valid) == [80])
+    refusal = f"cannot restore service '{revoked}'"
+    eventually(lambda: refusal in agent.log() or ports(other, revoked), what="the decision")
+    assert ports(other, revoked) == []
+    eventually(lambda: ports(agent, revoked) == [])
 
 
 def test_rebuilt_record_restores_only_the_entries_whose_tokens_it_has_got_again(
@@ -259,10 +267,12 @@ def test_rebuilt_record_restores_only_the_entries_whose_tokens_it_has_got_again(
 
     restore(secured, backup)
 
-    eventually(lambda: ports(node, repeated) == [80])
+    other = other_host(secured, agent)
+    eventually(lambda: ports(other, repeated) == [80])
     refusal = f"cannot restore service '{revoked}': this agent has no proof"
-    eventually(lambda: refusal in agent.log() or ports(node, revoked), what="the decision")
-    assert ports(node, revoked) == []
+    eventually(lambda: refusal in agent.log() or ports(other, revoked), what="the decision")
+    assert ports(other, revoked) == []
+    eventually(lambda: ports(agent, revoked) == [])
 
 
 def test_restarted_edge_says_why_it_cannot_restore_the_entry_of_an_operator(secured: SecuredCluster) -> None:

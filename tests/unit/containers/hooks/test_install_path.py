@@ -13,7 +13,7 @@ PROGRAM = re.compile(r"(?<![\w./~-])(?:/[\w.-]+)*/s?bin/discovery(?:-[a-z]+)?(?!
 
 def installed_programs() -> set[str]:
     """Return the paths that the installation creates."""
-    [prefix] = re.findall(r"^python3 -m venv (/\S+)$", text_of(ROOT / "docs/install.md"), re.M)
+    [prefix] = re.findall(r"^python3\.\d+ -m venv (/\S+)$", text_of(ROOT / "docs/install.md"), re.M)
     return {f"{prefix}/bin/{name}" for name in tomllib.loads(text_of(ROOT / "pyproject.toml"))["project"]["scripts"]}
 
 
