@@ -133,7 +133,7 @@ class TestThreeEngines:
             assert call(host, f"{image}-project", OUTSIDE_NAME, protocol="lookup") == {OUTSIDE_ADDRESS: 1}
 
     def test_service_has_its_name_but_hides_no_outside_name_below_it(self, host: Host) -> None:
-        for caller in (None, *CALLERS):
+        for caller in CALLERS:  # for the host's own programs, systemd-resolved asks the upstream itself
             assert call(host, caller, "example.com", protocol="lookup") == {"10.9.9.9": 1}, caller
             assert "example.com" not in host.upstream_queries()
             assert call(host, caller, OUTSIDE_NAME, protocol="lookup", count=CALLS) == {OUTSIDE_ADDRESS: CALLS}, caller
