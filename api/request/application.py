@@ -29,8 +29,6 @@ from discovery.registry.token_index import TokenIndex
 from discovery.reserved_keys.agents import AgentInfo, Caller
 from discovery.store import Store
 
-"""Always :class:`.context.Call`, whose module imports this one."""
-
 
 class ResponseBuilder(Protocol):
     """The part of :class:`discovery.api.responses.Responses` that handlers use."""
@@ -53,7 +51,7 @@ class ResponseBuilder(Protocol):
 
 
 class LongPolls[CallT](Protocol):
-    """A counter of blocking queries and watches."""
+    """A counter of blocking queries and watches. ``CallT`` is :class:`.context.Call`, whose module imports this one."""
 
     def track(self, call: CallT, on_new_edition: Callable[[], object] | None) -> AbstractContextManager[None]:
         """Count a request within the block. Raises Overloaded at a limit."""

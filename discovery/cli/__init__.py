@@ -42,8 +42,8 @@ def main() -> None:
 
     if isinstance(sys.stdout, io.TextIOWrapper):
         if isinstance(sys.stdout.buffer, io.RawIOBase):  # with PYTHONUNBUFFERED, a signal can cut a write short
-            buffered = io.BufferedWriter(sys.stdout.buffer)
-            sys.stdout = io.TextIOWrapper(buffered, sys.stdout.encoding, line_buffering=True)
+            buffered = open(1, "w", buffering=1, encoding=sys.stdout.encoding, closefd=False)  # noqa: SIM115
+            sys.stdout = sys.__stdout__ = buffered  # type: ignore[misc]  # or Python reports a closed pipe at exit
         sys.stdout.reconfigure(errors="backslashreplace")  # for characters that the terminal's encoding lacks
     try:
         group(prog_name="discovery")

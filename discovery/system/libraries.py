@@ -28,8 +28,7 @@ def import_aiohttp() -> None:
 def import_msgspec() -> None:
     """Import msgspec as if its optional dependency ``typing_extensions`` were not installed.
 
-    msgspec works without it. It loads ``inspect`` and ``ast``, which takes over 1 MiB in a process that
-    has no other use for them.
+    That library loads ``inspect`` and ``ast``, which takes over 1 MiB in a process that has no other use for them.
     """
     if "typing_extensions" not in sys.modules:
         sys.modules["typing_extensions"] = None  # type: ignore[assignment]  # makes its import fail

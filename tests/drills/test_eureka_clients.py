@@ -15,7 +15,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from harness.cluster.requirements import require_tool
+from harness.cluster.requirements import require_toolchain
 from harness.cluster.walkthrough import EDGE, Operator, operating
 from harness.eureka.programs import Program, name_hosts, python_app, spring_app
 from harness.guides import Page
@@ -95,7 +95,7 @@ class Site:
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory) -> Iterator[Site]:
-    require_tool("keytool", "default-jdk-headless")
+    require_toolchain("keytool")
     with operating(tmp_path_factory.mktemp("eureka"), "n1", nodes=3, edge=True, others=["app"]) as operator:
         site = Site(operator)
         yield site

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 import pytest
 
 from harness.cluster.mesh import get
-from harness.cluster.requirements import require_client, require_tool
+from harness.cluster.requirements import require_client, require_tool, require_toolchain
 from harness.cluster.walkthrough import EDGE, Operator, operating
 from harness.eureka.programs import SERVER_PORT, START_S, Program, eureka_server, name_hosts, python_app, spring_app
 from harness.guides import Page
@@ -28,7 +28,7 @@ WAIT_S = 240
 
 
 def test_example(tmp_path):
-    require_tool("keytool", "default-jdk-headless")
+    require_toolchain("keytool")
     with operating(tmp_path, "n1", nodes=3) as operator:
         name_hosts(list(operator.machines.values()))
         operator.path("orders.jar").symlink_to(require_client("eureka-client.jar"))

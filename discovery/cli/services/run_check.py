@@ -153,8 +153,9 @@ def parse(kind: str, text: str, address: str, ports: Sequence[Mapping[str, Any]]
     if not text.isascii() or not text.isprintable() or " " in text:
         raise click.UsageError(f"--check-{kind} contains a character that must be percent-encoded")
     host, _, port_text = text.rpartition(":")
-    if kind == "tcp" and ":" in host:  # an IPv6 address of this host, which may lack brackets or have a zone
-        return parse(kind, port_text, host.strip("[]"), ports)
+    host = host.strip("[]")
+    if kind == "tcp" and inputs.is_ip(host.partition("%")[0]):  # here, IPv6 may lack brackets or have a zone
+        return parse(kind, port_text, host, ports)
     check = agent_checks.parse(kind, text)
     host = check.get("target", address)
     port = check.get("port", "")

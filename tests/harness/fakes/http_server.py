@@ -80,7 +80,7 @@ class _Handler(BaseHTTPRequestHandler):
 
 
 class _TlsSocket(ssl.SSLSocket):
-    """A socket that closes itself. Python 3.11.7 leaks one if the client resets before the handshake."""
+    """A socket that closes itself. Python can leak one if the client resets before the handshake."""
 
     def __del__(self) -> None:
         self.close()

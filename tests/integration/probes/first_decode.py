@@ -25,7 +25,7 @@ class Control(msgspec.Struct):
 
 
 def record_inspections():
-    """Wrap a function that msgspec calls once for each type. With a profile hook, CPython 3.11.2 sometimes crashes."""
+    """Wrap a function that msgspec calls once for each type."""
     inspect = msgspec._utils._get_class_mro_and_typevar_mappings
 
     def record(struct):

@@ -40,3 +40,9 @@ def test_unbuffered_output_is_whole_after_a_stop_during_a_write():
         page = process.stdout.read()
 
     assert page == (ROOT / "docs/discovery.1").read_bytes()
+
+
+def test_unbuffered_output_to_a_closed_pipe_is_no_error():
+    command = f"{sys.executable} -P -m discovery manual | head -n1"
+    result = subprocess.run(command, shell=True, env=os.environ | {"PYTHONUNBUFFERED": "1"}, capture_output=True)
+    assert result.stderr == b""

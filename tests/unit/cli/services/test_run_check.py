@@ -70,7 +70,7 @@ def test_tcp_check_target(text: str, target: str) -> None:
     assert str(run_check.parse("tcp", text, "10.0.0.7", PORTS)) == target
 
 
-@pytest.mark.parametrize("text", ["dns", "0", "65536", "h:x", "nothere"])
+@pytest.mark.parametrize("text", ["dns", "0", "65536", "h:x", "nothere", "::1", "tcp://db:5432"])
 def test_invalid_tcp_check_is_rejected(text: str) -> None:
     with pytest.raises(click.UsageError):
         run_check.parse("tcp", text, "10.0.0.7", PORTS)

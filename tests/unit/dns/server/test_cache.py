@@ -182,7 +182,7 @@ def test_cache_size_matches_allocated_memory(instances: int, host: str) -> None:
         used -= tracemalloc.get_traced_memory()[0]
     finally:
         tracemalloc.stop()
-    assert 2 / 3 * size < used <= size  # the estimate is for Python 3.11, whose objects are the largest
+    assert 2 / 3 * size < used <= size
 
 
 def test_small_rrset_cycles_and_large_rrset_expires() -> None:
