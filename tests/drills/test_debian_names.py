@@ -64,7 +64,9 @@ def start_callers(host: Host) -> None:
 def start_service(host: Host, service: str, hosts: Sequence[Host], port: int = PORT) -> None:
     """Start a container that all hosts reach without an overlay, and wait until they resolve it."""
     start(host, f"{service}-0", f"--network host --env PORTS={port} --label discovery.port={port}", service=service)
-    Site(host.engine, hosts).wait_for(service, [host.address])
+    for each in hosts:  # from the host itself, because a stranger at a public address is refused
+        dig = f"dig +short @{each.address} {service}.default.svc.cluster.local"
+        eventually(lambda: each.output(dig).split() == [host.address], TIMEOUT_S, dig)  # noqa: B023
 
 
 def wait_until_healthy(host: Host) -> None:

@@ -173,7 +173,8 @@ def test_archive_describes_its_commands_and_routes_as_the_source_does(tmp_path: 
     subprocess.run(["tar", "-xzf", archive, "--strip-components=1", "-C", tmp_path], check=True)
     program = tmp_path / "bin/discovery"
     [python] = tmp_path.glob("versions/*/bin/python")
-    inspection = "from discovery.validation import canonical_address as f; print(f.__doc__, f.__annotations__)"
+    inspection = "from discovery.validation.address_rules import canonical_address as f"
+    inspection += "; print(f.__doc__, f.__annotations__)"
 
     def descriptions() -> tuple[bytes, bytes]:
         with running_node(tmp_path / "node", program=program) as node:
