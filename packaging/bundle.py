@@ -341,8 +341,14 @@ def build_tree(tree: Path, release: Release, python: Python, builder: Python) ->
 
     for shell, path in COMPLETIONS.items():
         put(tree / "share" / path, completion_script(release.wheel, shell))
-    put(tree / "share/man/man1/discovery.1.gz", gzip.compress((ROOT / "docs/discovery.1").read_bytes(), mtime=0))
-    put(tree / "share/doc/discovery/changelog.gz", gzip.compress((ROOT / "CHANGELOG.md").read_bytes(), mtime=0))
+    put(
+        tree / "share/man/man1/discovery.1.gz",
+        gzip.compress((ROOT / "docs/discovery.1").read_bytes(), compresslevel=9, mtime=0),
+    )
+    put(
+        tree / "share/doc/discovery/changelog.gz",
+        gzip.compress((ROOT / "CHANGELOG.md").read_bytes(), compresslevel=9, mtime=0),
+    )
     put(tree / "share/doc/discovery/components", component_list(components).encode())
     put(tree / "share/doc/discovery/copyright", license_list(components))
     shutil.copytree(ROOT / "deploy/systemd", tree / "deploy/systemd")
@@ -393,7 +399,7 @@ def build_package(tree: Path, build: str, release: Release, architecture: Archit
 
     fields = {"DEB_VERSION": release.debian_version, "MAINTAINER": release.maintainer}
     changelog = fill("debian/changelog", **fields, DATE=email.utils.formatdate(localtime=True))
-    put(root / "usr/share/doc/discovery/changelog.Debian.gz", gzip.compress(changelog, mtime=0))
+    put(root / "usr/share/doc/discovery/changelog.Debian.gz", gzip.compress(changelog, compresslevel=9, mtime=0))
     put(root / "usr/share/lintian/overrides/discovery", fill("debian/lintian-overrides"))
 
     size_kib = str(sum(path.lstat().st_size for path in root.rglob("*")) // 1024)

@@ -365,6 +365,7 @@ class TestPolicyRcD:
     def test_forbidden_stop_leaves_the_processes_and_the_overlay(self, host: Host) -> None:
         host.write("/usr/sbin/policy-rc.d", "#!/bin/sh\nexit 101\n", 0o755)
         before = self.processes(host)
+        [service_address] = eventually(lambda: set(lookup(host, "web")) - {ADDRESS}, TIMEOUT_S, "a service address")
 
         printed = host.output("dpkg --purge discovery")
 
@@ -372,7 +373,7 @@ class TestPolicyRcD:
         assert "These processes still run" in printed
         assert "discovery0" in host.output("ip link")
         assert host.output("find /etc/systemd/system -type l -name 'discovery*'") == ""
-        wait_for([host], "web", [ADDRESS])
+        wait_for([host], "web", [service_address])
 
 
 class TestInstalledPackage:
