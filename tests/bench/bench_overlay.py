@@ -334,6 +334,7 @@ def compare_service_addresses(page: Path | None) -> None:
 
 
 def report_costs(report: Report, change: str, load: str, small_s: float, large_s: float) -> None:
+    assert min(small_s, large_s) > 0, f"{change}: the cost is lost in the noise"
     ratio = Range.of_ratios([large_s], [small_s])
     report.check_goal(f"{change}, {load}", ratio, COST_RATIO_MAX)
     cpu = f"{large_s * 1000:.0f} ms against {small_s * 1000:.0f} ms"
@@ -361,9 +362,10 @@ def compare_changes(page: Path | None) -> None:
                 load = f"{FLOWS:,} tracked connections against none"
                 report_costs(report, title, load, without_s[title], edge.cost_s(change))
 
-        few_s = edge.cost_s(edge.add_subnet_elsewhere)
+        # This change costs less than the idle use varies, so a difference could be negative.
+        few_s = edge.cost_s(edge.add_subnet_elsewhere, with_idle_use=True)
         edge.grow_to(MANY_SERVICES)
-        many_s = edge.cost_s(edge.add_subnet_elsewhere)
+        many_s = edge.cost_s(edge.add_subnet_elsewhere, with_idle_use=True)
         load = f"{MANY_SERVICES:,} services against {FEW_SERVICES}"
         report_costs(report, "Another host gets a subnet", load, few_s, many_s)
 

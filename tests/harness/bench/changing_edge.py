@@ -102,8 +102,8 @@ class ChangingEdge:
         node.start("server", 2)
         edge.start("client", 2)
 
-    def cost_s(self, change: Callable[[], None]) -> float:
-        """Return the CPU seconds that the edge uses for one change, beyond what it uses when idle.
+    def cost_s(self, change: Callable[[], None], *, with_idle_use: bool = False) -> float:
+        """Return the CPU seconds that the edge uses for one change, by default beyond what it uses when idle.
 
         Medians leave out the rare periodic work, such as the confirmation of all services.
         """
@@ -115,6 +115,8 @@ class ChangingEdge:
         time.sleep(PAUSE_S)
         pids = self._pids()
         busy = [_used_s(pids, change_and_settle) for _ in range(CHANGES)]
+        if with_idle_use:
+            return statistics.median(used_s for used_s, _ in busy)
         idle = [_used_s(pids, lambda: time.sleep(1)) for _ in range(IDLE_S)]
         idle_share = statistics.median(used_s / elapsed_s for used_s, elapsed_s in idle)
         return statistics.median(used_s - idle_share * elapsed_s for used_s, elapsed_s in busy)
