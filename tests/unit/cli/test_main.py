@@ -43,6 +43,6 @@ def test_unbuffered_output_is_whole_after_a_stop_during_a_write():
 
 
 def test_unbuffered_output_to_a_closed_pipe_is_no_error():
-    command = f"{sys.executable} -P -m discovery manual | head -n1"
-    result = subprocess.run(command, shell=True, env=os.environ | {"PYTHONUNBUFFERED": "1"}, capture_output=True)
+    command = ["sh", "-c", '"$0" -P -m discovery manual | head -n1', sys.executable]
+    result = subprocess.run(command, env=os.environ | {"PYTHONUNBUFFERED": "1"}, capture_output=True)
     assert result.stderr == b""
