@@ -56,6 +56,8 @@ class Handler(BaseHTTPRequestHandler):
 
     protocol_version = "HTTP/1.1"
     disable_nagle_algorithm = True
+    # Send a response in one write. The digest middleware of aiohttp drops a 401, and leaks it if the body is late.
+    wbufsize = -1
 
     def respond(self):
         behavior = self.server.fault or self.path.strip("/")
