@@ -89,7 +89,7 @@ _API_ROUTES: Final = (
         ),
         PUT=Endpoint(
             services.put,
-            _IF_REVISION,
+            _IF_REVISION | {"force"},
             body=requests.SERVICE,
             responses={200: views.ServiceView, 201: views.ServiceView},
             permission="operate",

@@ -232,9 +232,9 @@ class SetService(msgspec.Struct, frozen=True, array_like=True, tag="set_service"
 
     Args:
         retained: the aliases that the client may keep but not add. The command fails unless the service has them.
-        clears_callers, clears_max_addresses, clears_service_address: the default of that setting replaces the stored
-            value; see ``cleared_by`` in :mod:`discovery.service_settings`. These flags need no feature level, because
-            below that of the setting there is nothing to clear.
+        clears_callers, clears_max_addresses, clears_service_address, clears_active_host: the default of that setting
+            replaces the stored value; see ``cleared_by`` in :mod:`discovery.service_settings`. These flags need no
+            feature level, because below that of the setting there is nothing to clear.
     """
 
     service: Service
@@ -243,6 +243,7 @@ class SetService(msgspec.Struct, frozen=True, array_like=True, tag="set_service"
     clears_callers: bool = False
     clears_max_addresses: bool = False
     clears_service_address: bool = False
+    clears_active_host: bool = False
 
 
 class DeleteService(msgspec.Struct, frozen=True, array_like=True, tag="delete_service"):

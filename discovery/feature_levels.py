@@ -112,6 +112,8 @@ KEYS_OFF_EDGES: Final = 16
 """Edges get the keys of users only if an operator has chosen that."""
 UNDO: Final = 16
 """A restore records the history of its backup, spares the token that runs it, and can be undone."""
+ACTIVE_HOSTS: Final = 16
+"""A service can have one active host, and a Compose project belongs to one host or is shared. A restore keeps both."""
 FLOOR: Final = 15
 """The level of the previous release. A peer below it is refused, and a leader raises the cluster to it at once."""
 LEVEL: Final = 16
@@ -133,6 +135,12 @@ def is_below_floor(version: str) -> bool:
     """Return whether a version, such as ``0.12.0``, is older than :data:`FLOOR_RELEASE`."""
     numbers = _release_numbers(version)
     return bool(numbers) and numbers < _release_numbers(FLOOR_RELEASE)
+
+
+def is_at_floor(version: str) -> bool:
+    """Return whether a version is :data:`FLOOR_RELEASE` or older, and so lacks the features of :data:`LEVEL`."""
+    numbers = _release_numbers(version)
+    return bool(numbers) and numbers <= _release_numbers(FLOOR_RELEASE)
 
 
 def _release_numbers(version: str) -> list[int]:

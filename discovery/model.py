@@ -46,6 +46,8 @@ DRILL_NAMESPACE: Final = "drill"
 """The namespace of the services that a drill registers and lets expire."""
 DEFAULTS_SERVICE: Final = ("system", "defaults")
 """Namespace and name of the service whose brake settings are the default for all other services."""
+REPLICATED: Final = "*"
+"""The ``active_host`` of a service whose instances get calls on every host."""
 STATUSES: Final[tuple[Status, ...]] = ("ready", "not_ready", "draining", "maintenance")
 PROTOCOLS: Final[tuple[Protocol, ...]] = ("tcp", "udp", "sctp")
 CHECK_TYPES: Final[tuple[CheckType, ...]] = ("http", "tcp", "grpc", "https", "alias")
@@ -166,12 +168,18 @@ class Mirror(msgspec.Struct, frozen=True, gc=False, array_like=True):
     checks: tuple[MirroredCheck, ...] = ()
 
 
-class Declared(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """An instance's own status and weight, and the holds that override them (:mod:`discovery.traffic.holds`)."""
+class Declared(msgspec.Struct, frozen=True, gc=False, array_like=True, omit_defaults=True):
+    """An instance's own status and weight, and the holds that override them (:mod:`discovery.traffic.holds`).
+
+    Args:
+        is_inactive: its service has another active host. Level 16. This is no kind of hold, because an edge of the
+            previous release could not decode one more.
+    """
 
     status: Status
     weight: int
     holds: tuple[HoldKind, ...]
+    is_inactive: bool = False
 
 
 class Instance(msgspec.Struct, frozen=True, gc=False, array_like=True):
@@ -199,7 +207,7 @@ class Instance(msgspec.Struct, frozen=True, gc=False, array_like=True):
         mirror: its origin, if a sync has copied it from another system.
         follows_host: the address of a native instance is that of the agent ``host``, because the registration gave
             none. Unlike ``inherits_address``, it does not hide the address from Consul clients.
-        declared: set while it has a hold. ``status`` and ``weight`` are always those that are served. Level 14.
+        declared: set while it is held or inactive. ``status`` and ``weight`` are always the served ones. Level 14.
         status_is_reported: its client has set ``draining`` or ``maintenance`` after registering, so only that client
             can end it. Level 14. From level 16, that also goes for a ``not_ready`` from the client's own checks.
         marks: why it is suspect, in sorted order (:mod:`discovery.traffic.marks`). No client can set them. Level 14.
@@ -248,6 +256,11 @@ class Instance(msgspec.Struct, frozen=True, gc=False, array_like=True):
     def is_suspect(self) -> bool:
         """Whether it gets no traffic while other instances can take it."""
         return bool(self.marks)
+
+    @property
+    def is_inactive(self) -> bool:
+        """Whether its service has another active host, so that it must get no call."""
+        return self.declared is not None and self.declared.is_inactive
 
     @property
     def agent(self) -> str:
@@ -350,6 +363,7 @@ class Service(msgspec.Struct, frozen=True, gc=False, array_like=True):
         aliases: further DNS names, in lower case and without the final dot.
         allow_from: who may call it in the mesh, as ``NAMESPACE/SERVICE`` or ``NAMESPACE/*``.
         service_address: whether it gets a service address; ``None`` for the cluster's setting.
+        active_host: the only host whose instances get calls, :data:`REPLICATED`, or ``None`` if nobody has decided.
     """
 
     namespace: str
@@ -367,11 +381,17 @@ class Service(msgspec.Struct, frozen=True, gc=False, array_like=True):
     aliases: tuple[str, ...] = ()
     allow_from: tuple[str, ...] = ()
     service_address: bool | None = None
+    active_host: str | None = None
 
     @property
     def has_routing(self) -> bool:
         """Whether a field of feature level 10 is set."""
         return self.policy is not None or bool(self.aliases)
+
+    @property
+    def sole_host(self) -> str:
+        """The only host whose instances get calls, or an empty string if those of every host do."""
+        return "" if self.active_host in (None, REPLICATED) else str(self.active_host)
 
     @property
     def failover(self) -> tuple[str, ...]:

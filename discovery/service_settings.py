@@ -180,6 +180,13 @@ SETTINGS: Final = (
         level=feature_levels.SERVICE_ADDRESSES,
         cleared_by="clears_service_address",
     ),
+    Setting(
+        "active_host",
+        "other",
+        "The only host whose instances get calls, or * for replicas on any host. If absent, the choice is kept",
+        level=feature_levels.ACTIVE_HOSTS,
+        cleared_by="clears_active_host",
+    ),
 )
 """All settings, in the order in which the API and the command show them."""
 
@@ -201,6 +208,7 @@ class PlainSettingsView(TypedDict):
     aliases: tuple[str, ...]
     allow_from: tuple[str, ...]
     service_address: bool | None
+    active_host: str | None
 
 
 BY_NAME: Final = {setting.name: setting for setting in SETTINGS}

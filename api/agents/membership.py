@@ -5,7 +5,7 @@ from __future__ import annotations
 import ipaddress
 import re
 from functools import partial
-from typing import Final, Literal, Protocol, cast, runtime_checkable
+from typing import Any, Final, Literal, cast
 
 import msgspec
 from aiohttp import web
@@ -25,7 +25,7 @@ from discovery.consul import agent_membership
 from discovery.errors import Conflict, NotFound, TooManyRequests
 from discovery.naming import environments
 from discovery.registry import host_removal
-from discovery.registry.agent_contacts import AgentContacts, Lag
+from discovery.registry.agent_contacts import Lag, NodeRegistry
 from discovery.reserved_keys import consul_names
 from discovery.reserved_keys.agents import (
     LOCALITY_RULE,
@@ -93,13 +93,6 @@ class Agents(msgspec.Struct):
 
     agents: list[AgentView]
     unregistered_edges: list[str]
-
-
-@runtime_checkable
-class NodeRegistry(Protocol):
-    """The part of the registry that only a node has."""
-
-    agents: AgentContacts
 
 
 def _name(call: Call) -> str:
@@ -281,6 +274,10 @@ def _environment(field: str, value: object) -> str:
     return name
 
 
+def _container_service(has_volume: bool = False, **fields: Any) -> ContainerService:
+    return ContainerService(**fields)
+
+
 _LINE: Final = Kind(_line, {"type": "string", "maxLength": TEXT_CHARS_MAX})
 _ROUTE: Final = Body(
     {
@@ -294,9 +291,11 @@ _CONTAINER_SERVICE: Final = Body(
         "name": Field(_LINE, "Its name", required=True),
         "is_in_project": Field(FLAG, "Whether it is a service of a private Compose project"),
         "aliases": Field(list_of(_LINE, limits.CONTAINER_ALIASES_MAX), "Its further names in the project"),
-        "has_volume": Field(FLAG, "Whether its container stores data in a volume"),
+        "has_volume": Field(FLAG, "Ignored; the edges of the previous release send it"),
         "hostnames": Field(list_of(_LINE, limits.CONTAINER_ALIASES_MAX), "The aliases that name an instance"),
         "networks": Field(list_of(_LINE, limits.CONTAINER_NETWORKS_MAX), "The networks of its containers"),
+        "is_apart": Field(FLAG, "Whether it is a Compose service whose project is not this host's"),
+        "is_replicated": Field(FLAG, "Whether a container is declared as a replica"),
     }
 )
 _GROUP: Final = Body(
@@ -326,7 +325,7 @@ _NETWORK: Final = Body(
         "has_private_projects": Field(FLAG, "Whether it keeps Compose projects private"),
         "environment": Field(Kind(_environment, TEXT.schema), "Its environment"),
         "container_services": Field(
-            list_of(_CONTAINER_SERVICE.kind_of(ContainerService), limits.HOST_CONTAINER_SERVICES_MAX),
+            list_of(_CONTAINER_SERVICE.kind_of(_container_service), limits.HOST_CONTAINER_SERVICES_MAX),
             "The services of its containers, running or stopped",
         ),
         "group_addresses": Field(

@@ -7,14 +7,15 @@ from typing import NamedTuple
 
 from discovery.access import host_tokens
 from discovery.consul import agent_membership
+from discovery.naming.environments import namespace_in
 from discovery.registry import host_removal
 from discovery.registry.agent_directory import AgentDirectory
-from discovery.reserved_keys import openings, overlay_blocks
+from discovery.reserved_keys import openings, overlay_blocks, project_keys
 from discovery.reserved_keys.consul_records import NodeRecord
 from discovery.reserved_keys.overlay_blocks import Overlap, OverlayHost, OverlayHosts, Table
 from discovery.store import Store
 from discovery.traffic.hosts import HostNetwork
-from discovery.traffic.projects import Opening
+from discovery.traffic.projects import GroupAddress, Opening
 
 
 class OverlayReader(NamedTuple):
@@ -45,8 +46,15 @@ class OverlayReader(NamedTuple):
                 agent_membership.is_alive(self.store, agent.name),
                 network.has_private_projects,
                 network.environment,
-                network.group_addresses,
+                tuple(self._groups_of(agent.name, network)),
             )
+
+    def _groups_of(self, host: str, network: HostNetwork) -> Iterator[GroupAddress]:
+        """Yield a host's groups, except those of a project that it has lost, which it may not know yet."""
+        for each in network.group_addresses:
+            project = project_keys.find(self.store.key, namespace_in(network.environment, each.group.project))
+            if project is None or project.includes(host):
+                yield each
 
     def _was_removed(self, agent: NodeRecord) -> bool:
         """Return whether an agent is no member. A node's record outlasts its removal, and a restore revives any."""

@@ -13,6 +13,7 @@ from discovery.api.agents import (
     membership,
     overlay,
     ports,
+    projects,
     settings,
     vouchers,
 )
@@ -21,6 +22,7 @@ from discovery.api.request.router import Endpoint, Route, for_operators
 from discovery.registry import topics
 from discovery.reserved_keys.agents import ClusterSettings, Registration
 from discovery.reserved_keys.overlay_blocks import OverlayHosts
+from discovery.traffic.roles import Roles
 
 ROUTES: Final = (
     Route.of(
@@ -105,6 +107,18 @@ ROUTES: Final = (
         DELETE=Endpoint(overlay.release, responses={204: None}, permission="register", scope="each"),
     ),
     Route.of(
+        "agent_roles",
+        "/api/v1/agents/{name}/roles",
+        PUT=Endpoint(
+            projects.request_roles,
+            body_max=limits.HTTP_BATCH_BYTES_MAX,
+            body=projects.ROLES,
+            responses={200: Roles},
+            permission="register",
+            scope="each",
+        ),
+    ),
+    Route.of(
         "holds",
         "/api/v1/holds",
         GET=Endpoint(
@@ -159,6 +173,23 @@ ROUTES: Final = (
         "/api/v1/overlay/openings/{target}/{caller}",
         PUT=for_operators(overlay.open_target, responses={204: None}),
         DELETE=for_operators(overlay.close_target, responses={204: None}),
+    ),
+    Route.of(
+        "projects",
+        "/api/v1/projects",
+        GET=Endpoint(
+            projects.list_all,
+            topic=lambda call: topics.ANYTHING,
+            responses={200: projects.ProjectList},
+            permission="read",
+            scope="each",
+        ),
+    ),
+    Route.of(
+        "project",
+        "/api/v1/projects/{project}",
+        PUT=for_operators(projects.share, body=projects.SHARE, responses={204: None}),
+        DELETE=for_operators(projects.release, frozenset({"host"}), responses={204: None}),
     ),
     Route.of(
         "settings",

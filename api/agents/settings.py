@@ -14,7 +14,7 @@ from discovery.command import Put
 from discovery.errors import NotApplied, PreconditionFailed
 from discovery.registry import topics
 from discovery.registry.topics import Topic
-from discovery.reserved_keys.agents import SETTINGS_KEY, ClusterSettings, has_chosen_edge_keys, stored_settings
+from discovery.reserved_keys.agents import SETTINGS_KEY, ClusterSettings, stored_flags, stored_settings
 
 ATTEMPTS_MAX: Final = 8
 
@@ -61,10 +61,11 @@ async def put(call: Call) -> web.StreamResponse:
         await call.registry.barrier()
         current, revision = _current(call)
         settings = msgspec.structs.replace(current, **fields)
-        is_chosen = fields.get("edge_keys", has_chosen_edge_keys(call.store.key))
+        flags = stored_flags(call.store.key)
+        flags["edge_keys_chosen"] = fields.get("edge_keys", flags["edge_keys_chosen"])
         try:
             # the request is idempotent, and a stored result would outlive a failed attempt
-            command = Put(SETTINGS_KEY, settings.encode(edge_keys_chosen=is_chosen), if_revision=revision)
+            command = Put(SETTINGS_KEY, settings.encode(**flags), if_revision=revision)
             result = await call.registry.write(command, actor=call.actor)
         except PreconditionFailed:
             continue

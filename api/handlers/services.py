@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from discovery import limits, service_settings
 from discovery.access import mesh
 from discovery.access.acl import permission_error
-from discovery.api.handlers import topics
+from discovery.api.handlers import active_host, topics
 from discovery.api.request.context import Call
 from discovery.api.request.pagination import filter_names, in_slices, names_after, page_of, take_page
 from discovery.api.schema import codec, requests, views
@@ -83,9 +83,9 @@ def _view(call: Call, namespace: str, name: str, record: ServiceRecord | None) -
 
 
 async def put(call: Call) -> web.StreamResponse:
-    """Replace the settings of a service. If allow_from, max_addresses or service_address is absent, it is kept.
+    """Replace the settings of a service. An absent allow_from, max_addresses, service_address or active_host is kept.
 
-    Omitting any other stored setting needs if_revision.
+    Omitting any other stored setting needs if_revision. Taking the calls from an unreachable host needs force.
     """
     namespace, name = call.service_in_path()
     command = requests.service(namespace, name, call.body)
@@ -97,6 +97,8 @@ async def put(call: Call) -> web.StreamResponse:
     _check_loop(call.store, spec, call.app.zone)
     _check_callers(call.store, spec, if_revision)
     retained = await _check_aliases(call, spec, if_revision)
+    if spec.active_host is not None or command.clears_active_host:
+        await active_host.check_change(call, spec, if_revision)
     if is_blind:
         _check_omissions(call.store.service(namespace, name), call.body)
     try:
@@ -113,10 +115,11 @@ async def put(call: Call) -> web.StreamResponse:
 
 
 async def delete(call: Call) -> web.StreamResponse:
-    """Delete the settings of a service. 409 while it has instances or allowed callers."""
-    return await call.write_response(
-        await call.write(DeleteService(*call.service_in_path(), call.number("if_revision"))), 204
-    )
+    """Delete the settings of a service. 409 while it has instances, allowed callers or copies on several hosts."""
+    names = call.service_in_path()
+    if_revision = call.number("if_revision")
+    await active_host.check_change(call, Service(*names), if_revision)
+    return await call.write_response(await call.write(DeleteService(*names, if_revision)), 204)
 
 
 async def release_address(call: Call) -> web.StreamResponse:

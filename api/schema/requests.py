@@ -200,7 +200,7 @@ INSTANCE: Final = Body(
         **dict.fromkeys(("namespace", "service", "id"), _IN_PATH),
         "node": Field(TEXT, "Must be the Consul node that the instance is on"),
         **_read_only("created_revision", "revision", "dns", "notes", "consul", "local"),
-        **_read_only("holds", "own_status", "status_reported", "suspect", "service_address"),
+        **_read_only("holds", "own_status", "status_reported", "suspect", "service_address", "inactive"),
         "warning": Field(ANYTHING, "With mirror: true if a check warns in the source. Otherwise it is ignored"),
     },
     extra_schema={
@@ -226,6 +226,7 @@ _SETTING_KINDS: Final = {
     "failover": list_of(Kind(_lower, TEXT.schema), limits.FAILOVER_SITES_MAX),
     "aliases": list_of(ALIAS, limits.ALIASES_PER_SERVICE_MAX),
     "allow_from": list_of(TEXT, limits.CALLERS_MAX),
+    "active_host": Kind(_lower, TEXT.schema),
 }
 """The parsers of the service settings that are neither integers nor flags."""
 

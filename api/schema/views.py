@@ -129,7 +129,8 @@ class InstanceView(msgspec.Struct, gc=False):
     ``host`` and ``locality`` say where the instance runs, and are omitted if unknown. ``mirror`` is present if a sync
     has copied the instance. ``dns`` has the names of its service and its own, and is empty in a mirror namespace.
     ``local`` is present if a client on the host of its Consul node has registered it.
-    ``holds`` is present if an operator has set any, and ``own_status`` is then the status without them.
+    ``holds`` is present if an operator has set any, and ``inactive`` if its service has another active host.
+    ``own_status`` is then the status without those.
     ``status_reported`` is present if its client has reported its own status, so that no operator can make it ready.
     ``suspect`` is present while its ``host`` does not respond, or its ``port`` has closed.
     ``has_failed`` is present in an overview if it has been suspect for long enough to count as failed.
@@ -164,6 +165,7 @@ class InstanceView(msgspec.Struct, gc=False):
     own_status: str | msgspec.UnsetType = msgspec.UNSET
     suspect: Suspicion | msgspec.UnsetType = msgspec.UNSET
     status_reported: bool | msgspec.UnsetType = msgspec.UNSET
+    inactive: bool | msgspec.UnsetType = msgspec.UNSET
     notes: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     consul: ConsulView | msgspec.UnsetType = msgspec.UNSET
     service_address: str | msgspec.UnsetType = msgspec.UNSET
@@ -215,10 +217,11 @@ def instance(record: InstanceRecord, attached_lease: Lease | None, remaining_ms:
         spec.locality or msgspec.UNSET,
         mirror(spec.mirror) if spec.mirror else msgspec.UNSET,
         spec.local or msgspec.UNSET,
-        spec.declared.holds if spec.declared else msgspec.UNSET,
+        (spec.declared and spec.declared.holds) or msgspec.UNSET,
         spec.declared.status if spec.declared else msgspec.UNSET,
         spec.suspect or msgspec.UNSET,
         spec.status_is_reported or msgspec.UNSET,
+        spec.is_inactive or msgspec.UNSET,
     )
 
 

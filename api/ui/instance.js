@@ -184,6 +184,7 @@ function factsOf(item, service) {
   return [
     ["Origin", isMirrored(item) ? [`It is ${originOf(item)}, and can be changed only at its source.`] : []],
     ["Suspect", item.suspect ? [`It gets no traffic while others can take it, because ${MARKS[item.suspect]}.`] : []],
+    ["Inactive", item.inactive ? ["It gets no calls, because its service has another active host. To change that, use discovery service promote."] : []],
     ["Not ready", [whyNotReady(item)].filter(Boolean)],
     ["Holds", (item.holds ?? []).map(holdOf)],
     ["Own status", item.own_status ? [item.own_status.replace("_", " ")] : []],

@@ -75,7 +75,7 @@ def _with_holds(entry: Entry, store: Store, *, is_restart: bool) -> Entry:
     spec = store.served(spec)
     if is_restart and spec.declared is not None:  # the drains have ended with the previous process
         intent = holds.Intent(spec.declared.holds, spec.weight)
-        spec = holds.served(spec, intent.without(*holds.DRAINS))
+        spec = holds.served(spec, intent.without(*holds.DRAINS), is_inactive=spec.is_inactive)
     return replace(entry, instance=replace(entry.instance, spec=spec))
 
 

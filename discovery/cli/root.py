@@ -85,6 +85,7 @@ COMMANDS: Final = {
     },
     "Containers": {
         "track": ("daemon.track:track", "Register Docker and Podman containers by their labels."),
+        "project": ("services.project:project", "Let a Compose project span hosts, or list the projects."),
         "overlay": ("daemon.overlay:overlay", "Let containers on different hosts call each other."),
         "oci-hook": ("attend:hook", "Report a container from an OCI runtime hook."),
         "attend": ("attend:attend", "Run the attendant for OCI hooks and the CNI plugin."),

@@ -145,6 +145,7 @@ class Instance:
 def reach_of(viewpoint: reach.Viewpoint, instance: Instance) -> reach.Reach:
     """Return the addresses of an instance that a caller gets, and why."""
     host = instance.host if instance._runs_on_host else ""
+    viewpoint = viewpoint.for_service(instance.namespace, instance.service)
     return reach.decide(viewpoint, instance.addresses, instance.meta, host, is_other_site=bool(instance.site))
 
 

@@ -202,6 +202,8 @@ class Collector:
         server = (facts.cluster or {}).get("node", "")
         depends_on_host = facts.service_address or any(reach.CONTAINER_ID in each["meta"] for each in facts.instances)
         facts.viewpoint = self._own_viewpoint
+        if facts.viewpoint is not None:  # the header lacks them
+            facts.viewpoint = facts.viewpoint._replace(foreign_hosts=hosts.outside(facts.viewpoint.environment))
         if projects.is_asked(facts) and (host := self._host_of_caller()) and parse_ip(host.address):
             self._client_ip = host.address
             facts.viewpoint = hosts.viewpoint(host)

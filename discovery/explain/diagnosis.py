@@ -15,6 +15,7 @@ from discovery.conditions import OF_CLUSTER
 from discovery.explain import (
     addresses,
     calls,
+    copies,
     holds,
     host_diagnosis,
     instances,
@@ -47,6 +48,7 @@ _IN_VERDICT: Final = (
 _REGISTERING: Final = frozenset({"engine", "tracker", "registration", "container_labels", "service_files"})
 _LOG: Final = "journalctl -u 'discovery*'"  # the container process may have a unit of its own
 _CAUSES: Final = {
+    "inactive": ("inactive, because their service has another active host", ""),
     "draining": ("draining", "Run: discovery undrain {instance}"),
     "maintenance": ("in maintenance", "Run: discovery maintenance off {instance}"),
     "host_maintenance": ("on a host in maintenance", "Run: discovery maintenance off --host HOST"),
@@ -226,7 +228,7 @@ def _call_verdict(facts: Facts, report: CallReport | MeshReport, findings: list[
         return f"{facts.caller} may call {callee}: allow_from has {entry}, and an instance with a mesh port is ready."
     if report.may_call:
         outcome = f"{facts.caller} may call {callee}."
-        findings = [finding for finding in findings if finding.code == "allowed"]
+        findings = [finding for finding in findings if finding.code in ("allowed", "local_container")]
     elif report.may_call is None:
         outcome = f"Cannot tell whether {facts.caller} may call {callee}."
     else:
@@ -549,7 +551,10 @@ def _about_instances(facts: Facts, reports: list[InstanceReport], resolves: bool
         consul_id = shlex.quote(in_consul.get("id", first.id))
         remedy = remedy.format(instance=f"{facts.target.path}/{first.id}", consul_id=consul_id)
         instance = next(each for each in facts.instances if each["id"] == first.id)
-        if kinds := [kind for kind in instance.get("holds", ()) if kind != "weight"]:
+        if cause == "inactive":
+            ways = copies.ways_out(instance["namespace"], instance["service"], instance.get("host") or "HOST")
+            remedy = f"{copies.STILL_RUNS} Unless it is a standby: {ways}."
+        elif kinds := [kind for kind in instance.get("holds", ()) if kind != "weight"]:
             remedy = "Run: " + " && ".join(holds.end_command(kind, instance) for kind in kinds)
         elif cause == "not_ready" and has_none_in_dns and instances.is_tracked(instance):
             remedy += (

@@ -238,6 +238,8 @@ def why(instance: Json, result: Json, events: list[Json]) -> tuple[str, str]:
     failing = [check for check in checks if check["status"] == "critical"]
     if status != "ready" and (instance.get("mirror") or instance.get("site")):
         return _why_in_source(instance)
+    if instance.get("inactive"):
+        return "inactive", "is inactive, because its service has another active host"
     held = instance.get("holds", ())
     if "host_maintenance" in held:
         host = instance.get("host") or instance.get("node")

@@ -13,7 +13,6 @@ from typing import Any, Final, Literal
 import msgspec
 
 from discovery.client.instance import Instance, reach_of
-from discovery.naming.environments import namespace_in
 from discovery.traffic import projects, reach
 from discovery.traffic.hosts import Host, HostNetwork, Hosts
 from discovery.traffic.projects import ContainerService
@@ -30,11 +29,6 @@ Obstacle = Literal[
     "environment",
 ]
 ADOPT: Final = "discovery overlay add --container-network"  # for the previous release's overlay alone
-SCATTERED_CAUSE: Final = "which is usually two databases under one name"
-SCATTERED_REMEDY: Final = (
-    "unless they are replicas, give one project another name (`docker compose -p NAME`, which starts with new "
-    "volumes), or put the hosts into different environments (docs/guides/compose.md)"
-)
 
 _OVERLAY: Final = "run `discovery overlay add`"
 _GUIDE: Final = "docs/guides/overlay.md"
@@ -136,16 +130,6 @@ class Fleet:
         """Yield the services of private projects, running or stopped, with each live host that has a container."""
         for host in self.callers:
             yield from ((host, service) for service in host.network.container_services if service.is_in_project)
-
-    def scattered_volumes(self, running: Iterable[Instance]) -> dict[str, list[str]]:
-        """Return the hosts of each ``NAMESPACE/SERVICE`` whose running containers have volumes on several machines."""
-        placed = {(instance.namespace, instance.service, instance.host) for instance in running}
-        machines: dict[str, dict[str, str]] = {}
-        for host, service in self.project_services():
-            namespace = namespace_in(host.network.environment, service.namespace)
-            if service.has_volume and (namespace, service.name, host.name) in placed:
-                machines.setdefault(f"{namespace}/{service.name}", {})[host.address] = host.name
-        return {name: sorted(hosts.values()) for name, hosts in sorted(machines.items()) if len(hosts) > 1}
 
     def obstacles(self, instance: Instance) -> dict[Obstacle, str]:
         """Return what keeps calls from an instance, each with one of the hosts that it affects."""

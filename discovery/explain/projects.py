@@ -11,8 +11,9 @@ from dataclasses import dataclass
 from typing import Final, Literal, NamedTuple
 
 from discovery.client.instance import Instance
-from discovery.explain import calls, instances, obstacles
+from discovery.explain import calls, copies, instances, obstacles
 from discovery.explain.facts import Facts, Finding, Json
+from discovery.naming.environments import namespace_in
 from discovery.text import brief
 from discovery.traffic import projects, reach
 from discovery.traffic.hosts import Host
@@ -62,20 +63,28 @@ def diagnose(facts: Facts) -> Iterator[Finding]:
     if facts.environment:
         message = f"In the environment {facts.environment}, this name means {target.path}."
         yield Finding("note", "environment_name", message, "The other commands and the API need that namespace.")
-    private_views = list(filter(_private, facts.instances))
-    for name, hosts in facts.fleet.scattered_volumes(map(Instance.from_json, private_views)).items():
-        message = f"{name} has containers with volumes on {brief(hosts)}, {obstacles.SCATTERED_CAUSE}."
-        yield Finding("warning", "scattered_volumes", message, f"Remedy: {obstacles.SCATTERED_REMEDY}.")
+    if apart := _apart_hosts(facts, target.namespace):
+        message = f"The containers of {target.namespace} on {brief(apart)} are not part of that project."
+        yield Finding("warning", "project_apart", message, f"Remedy: {copies.apart_remedy(target.namespace)}.")
     private = next(filter(None, map(_private, facts.instances)), None)
     if private is not None and not is_asked(facts):
         yield _about_privacy(facts, private)
 
 
+def _apart_hosts(facts: Facts, namespace: str) -> list[str]:
+    """Return the hosts whose containers only have the name of a project."""
+    found = []
+    for host in facts.fleet.callers:
+        apart = (each.namespace for each in host.network.container_services if each.is_apart)
+        if any(namespace_in(host.network.environment, project) == namespace for project in apart):
+            found.append(host.name)
+    return found
+
+
 def _about_privacy(facts: Facts, private: PrivateContainer) -> Finding:
     openings = _openings(facts)
     message = f"The project {private.group.project} is private: "
-    message += f"containers outside it reach {_reached(None, private, openings)}, "
-    message += f"and processes on other hosts reach {_reached('host', private, openings)}."
+    message += f"other hosts, and containers outside it, reach {_reached(None, private, openings)}."
     callers = sorted({*private.open_to, *(opening.caller for opening in openings)} - {EVERY})
     if opened := [caller for caller in callers if private.is_open_to(caller, openings)]:
         message += f" Every port is open to {brief(opened)}."
@@ -88,7 +97,11 @@ def diagnose_call(facts: Facts, resolves: bool | None) -> tuple[CallReport, list
     named = [each for each in instances.candidates(facts) if instances.is_named(facts, each)]
     callees = {(each.get("host"), _private(each)): each for each in named}.values()  # replicas have the same access
     findings = list(dict.fromkeys(finding for caller in callers for finding in _judge_all(facts, caller, callees)))
-    if not callers:
+    project = facts.caller.partition("/")[0]
+    if not callers and (apart := _apart_hosts(facts, project)):
+        message = f"The containers of {project} on {brief(apart)} are not part of that project, and cannot call it."
+        findings.append(Finding("error", "project_apart", message, f"Remedy: {copies.apart_remedy(project)}."))
+    elif not callers:
         message = f"No instance of {facts.caller} runs on a known host, and no host has that name."
         guesses = facts.absent_callers.get(facts.caller)
         remedy = f"Did you mean {' or '.join(guesses)}?" if guesses else "Start it, and name it as SERVICE.PROJECT."
@@ -96,7 +109,9 @@ def diagnose_call(facts: Facts, resolves: bool | None) -> tuple[CallReport, list
 
     severities = {finding.severity for finding in findings}
     may_call = resolves
-    if "error" in severities or not callees:
+    if findings and all(finding.code == "local_container" for finding in findings):  # DNS has no say
+        may_call = True
+    elif "error" in severities or not callees:
         may_call = False
     elif resolves and "warning" in severities:
         may_call = None
@@ -104,8 +119,7 @@ def diagnose_call(facts: Facts, resolves: bool | None) -> tuple[CallReport, list
 
 
 def _private(view: Json) -> PrivateContainer | None:
-    declared = view["meta"].get(reach.CLUSTER_PORTS, "").split(",")
-    return projects.from_meta(view["meta"], tuple(filter(None, declared)))
+    return projects.from_meta(view["meta"])
 
 
 def _openings(facts: Facts) -> list[Opening]:
@@ -136,16 +150,15 @@ def _callers(facts: Facts) -> list[_Caller]:
 
 def _judge_all(facts: Facts, caller: _Caller, callees: Collection[Json]) -> list[Finding]:
     """Return what happens to the calls of some instances. A bare name does not lead to every callee."""
-    if facts.is_bare_in_project and isinstance(caller.identity, CallerGroup) and callees:
-        group, name = caller.identity, facts.target.service
-        agents = facts.fleet.hosts.viewpoint(caller.host).agents
+    group, name = caller.identity, facts.target.service
+    if not isinstance(group, CallerGroup):
+        return [_judge(facts, caller, callee) for callee in callees]
+    if finding := _about_neighbor(facts, caller.host, group):
+        return [finding]
+    if facts.is_bare_in_project and callees:
         names = facts.fleet.hosts.container_names(caller.host.network.environment)
-        listed = {(each.namespace, each.name) for each in caller.host.network.container_services}
         cause = ""
-        if (group.project, name) in listed:
-            callees = [each for each in callees if each.get("host") in agents]
-            cause = "" if callees else "the bare name means only this host's container, which is not ready"
-        elif caller.is_podman:
+        if caller.is_podman:
             cause = "Podman hides the caller's project from DNS, so a bare name has no address on other hosts"
         elif not names.is_on_network_of(group, name.encode()):
             cause = "a bare name exists only on the networks of its containers, and the caller is on none of them"
@@ -153,6 +166,35 @@ def _judge_all(facts: Facts, caller: _Caller, callees: Collection[Json]) -> list
             remedy = f"Call {name}.{group.project} instead."
             return [Finding("error", "bare_name", f"On {caller.host.name}, {cause}.", remedy)]
     return [_judge(facts, caller, callee) for callee in callees]
+
+
+def _about_neighbor(facts: Facts, host: Host, group: CallerGroup) -> Finding | None:
+    """Return what a caller gets if its engine answers the name itself, with the container on the same host."""
+    target = facts.target
+    is_own_project = namespace_in(host.network.environment, group.project) == target.namespace
+    has_hiding_network = target.typed == f"{target.service}.{group.project}" and group.project in group.networks
+    listed = (each for each in host.network.container_services if each.is_in_project)
+    local = next((each for each in listed if (each.namespace, each.name) == (group.project, target.service)), None)
+    if local is None or not (facts.is_bare_in_project or (is_own_project and has_hiding_network)):
+        return None
+    if local.networks and group.networks and set(local.networks).isdisjoint(group.networks):
+        return None
+
+    remedy = f"To follow health, maintenance and deployments, call {target.service}.{group.project}."
+    if not facts.is_bare_in_project:
+        remedy = f"Rename the network {group.project}, whose name hides that of the project."
+    start = f"On {host.name}, the engine answers {target.typed} itself"
+    agents = facts.fleet.hosts.viewpoint(host).agents
+    neighbors = [each for each in facts.instances if each.get("host") in agents and instances.is_tracked(each)]
+    if not neighbors:
+        return Finding("error", "bare_name", f"{start}, and this host's container does not run.", remedy)
+    names = brief(f"{each['meta'].get('container.name', each['id'])} ({each['status']})" for each in neighbors)
+    if any(each.get("inactive") for each in neighbors):
+        ways = copies.ways_out(target.namespace, target.service, host.name)
+        return Finding(
+            "error", "inactive", f"{start}, with an inactive copy, which refuses the caller.", f"Remedy: {ways}."
+        )
+    return Finding("note", "local_container", f"{start}: the caller gets {names}, whatever its status.", remedy)
 
 
 def _judge(facts: Facts, caller: _Caller, callee: Json) -> Finding:
@@ -189,9 +231,9 @@ def _judge(facts: Facts, caller: _Caller, callee: Json) -> Finding:
 
 def _judge_private(facts: Facts, caller: _Caller, private: PrivateContainer, route: str) -> Finding:
     is_enforcing = caller.host.network.has_private_projects
-    identity = caller.identity if is_enforcing else None
+    identity = caller.identity if is_enforcing and caller.identity != "host" else None
     openings = _openings(facts)
-    ports = [_typed_port(facts, private.declared_ports)] if facts.typed_port else private.declared_ports
+    ports = [_typed_port(facts, private.shared_ports)] if facts.typed_port else private.shared_ports
     verdicts = [projects.decide(identity, private, port, openings) for port in (_ANY_OTHER_PORT, *ports)]
 
     if verdicts[0] == "member":
@@ -209,9 +251,6 @@ def _judge_private(facts: Facts, caller: _Caller, private: PrivateContainer, rou
         code = "caller_host"
         cause = f"{caller.host.name} has no private projects, so its callers reach {reached}"
         remedy = f"On {caller.host.name}, run: {obstacles.ADOPT}"
-    elif code == "undeclared_port":
-        cause = f"the project {project} is private, so another host reaches {reached}"
-        remedy = f"Declare the port with expose in the Compose file. {remedy}"
     elif code == "other_network":
         cause = f"the two share no network, so the caller reaches {reached}"
         remedy = f"Connect the caller to one of its networks ({brief(private.group.networks) or 'none'}). {remedy}"
@@ -232,16 +271,15 @@ def _typed_port(facts: Facts, declared: tuple[str, ...] | list[str]) -> str:
     return udp if udp in declared and tcp not in declared else tcp
 
 
-def _reached(identity: _Identity, private: PrivateContainer, openings: list[Opening]) -> str:
+def _reached(identity: CallerGroup | None, private: PrivateContainer, openings: list[Opening]) -> str:
     """Describe the ports that a caller reaches."""
     if projects.decide(identity, private, _ANY_OTHER_PORT, openings) in ALLOWING:
         return "every port"
-    ports = [port for port in private.declared_ports if projects.decide(identity, private, port, openings) in ALLOWING]
-    return f"only {brief(ports)}" if ports else "no port"
+    return f"only {brief(private.shared_ports)}" if private.shared_ports else "no port"
 
 
-def _opening_remedy(private: PrivateContainer, identity: _Identity) -> str:
-    caller = identity.project if isinstance(identity, CallerGroup) else EVERY
+def _opening_remedy(private: PrivateContainer, identity: CallerGroup | None) -> str:
+    caller = EVERY if identity is None else identity.project
     command = shlex.join(["discovery", "overlay", "open", f"{private.service}.{private.group.project}", "--to", caller])
     return (
         "To open one port to all callers, name it in the label discovery.port. "

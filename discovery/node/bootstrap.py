@@ -344,7 +344,8 @@ class Bootstrap:
             raise NotApplied(f"{source} is restoring a backup")
         registry = self._registry
         if not registry.store.history and not registry.store.key(SETTINGS_KEY):
-            command = Put(SETTINGS_KEY, NEW_CLUSTER.encode(), if_revision=0)
+            settings = NEW_CLUSTER.encode(enforces_roles=registry.level >= feature_levels.ACTIVE_HOSTS)
+            command = Put(SETTINGS_KEY, settings, if_revision=0)
             await registry.write(command, actor=registry.node_id)
 
     async def _source(self) -> str | None:

@@ -53,6 +53,7 @@ from discovery.node.dns_updates import UpdateHandler
 from discovery.node.empty_rules import EmptyRules
 from discovery.node.local_services import NodeTransport, check_runner
 from discovery.node.member_reaper import MemberReaper
+from discovery.node.project_keeper import ProjectKeeper
 from discovery.node.relocation import Relocator
 from discovery.node.rotation import Rotator
 from discovery.node.setting_defaults import SettingDefaults
@@ -205,6 +206,7 @@ class Node:
         self._tasks.spawn("hosts", self._host_monitor.run(WatchManager.of(self._registry)))
         self._tasks.spawn("locality", Relocator(self._registry).run())
         self._tasks.spawn("setting defaults", SettingDefaults(self._registry).run())
+        self._tasks.spawn("projects", ProjectKeeper(self._registry).run())
         self._tasks.spawn("sync settings", SyncReaper(self._registry).run())
         allocator = AddressAllocator(self._registry)
         self._registry.conditions.append(allocator.conditions)

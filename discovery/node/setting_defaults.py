@@ -15,7 +15,7 @@ from discovery.command import Batch, Guards, Put
 from discovery.registry.leader_loop import LeaderLoop
 from discovery.registry.service import Registry
 from discovery.reserved_keys import edge_keys
-from discovery.reserved_keys.agents import SETTINGS_KEY, has_chosen_edge_keys, stored_settings
+from discovery.reserved_keys.agents import SETTINGS_KEY, stored_flags, stored_settings
 
 logger: Final = logging.getLogger(__name__)
 
@@ -42,7 +42,7 @@ class SettingDefaults(LeaderLoop):
             return True
 
         settings = replace(stored, consul_ids="agent", edge_keys=stored.edge_keys and not ends_edge_keys)
-        value = settings.encode(edge_keys_chosen=has_chosen_edge_keys(store.key))
+        value = settings.encode(**stored_flags(store.key))
         record = store.key(SETTINGS_KEY)
         guards = Guards(keys=((SETTINGS_KEY, record.mod_revision if record else 0),))
         # Edges wait for this write, so a full quota must not refuse it.

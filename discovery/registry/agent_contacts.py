@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Final
+from typing import Final, Protocol, runtime_checkable
 
 import msgspec
 
@@ -192,3 +192,10 @@ class AgentContacts:
             return node, msgspec.msgpack.decode(response, type=NodeContacts)
         except RegistryError, msgspec.MsgspecError:
             return node, None
+
+
+@runtime_checkable
+class NodeRegistry(Protocol):
+    """The part of the registry that only a node has."""
+
+    agents: AgentContacts

@@ -158,22 +158,21 @@ class ClusterSettings(msgspec.Struct, frozen=True):
     suspects: bool = True
     service_addresses: bool = False
 
-    def encode(self, *, edge_keys_chosen: bool = False) -> bytes:
-        """Return the value of :data:`SETTINGS_KEY`."""
-        fields = msgspec.structs.asdict(self)
-        if edge_keys_chosen:
-            fields["edge_keys_chosen"] = True
-        return msgspec.json.encode(fields)
+    def encode(self, **flags: bool) -> bytes:
+        """Return the value of :data:`SETTINGS_KEY`. ``flags`` are the further fields of :class:`StoredSettings`."""
+        return msgspec.json.encode(msgspec.structs.asdict(self) | {name: True for name in flags if flags[name]})
 
 
 class StoredSettings(ClusterSettings, frozen=True):
-    """All fields of :data:`SETTINGS_KEY`. Neither the API nor the audit trail shows the additional one.
+    """All fields of :data:`SETTINGS_KEY`. Neither the API nor the audit trail shows the additional ones.
 
     Args:
         edge_keys_chosen: an operator has turned on ``edge_keys``, whose value alone may be a former default.
+        enforces_roles: the projects from before :mod:`discovery.traffic.roles` have their records.
     """
 
     edge_keys_chosen: bool = False
+    enforces_roles: bool = False
 
 
 NEW_CLUSTER: Final = ClusterSettings("agent", consul_zone=True, edge_keys=False, service_addresses=True)
@@ -194,11 +193,11 @@ def stored_settings(key: Callable[[str], KeyRecord | None]) -> ClusterSettings:
     return read_settings(None if stored is None else stored.value)
 
 
-def has_chosen_edge_keys(key: Callable[[str], KeyRecord | None]) -> bool:
-    """Return whether an operator has turned on ``edge_keys``, given the function that looks up the keys of a state."""
+def stored_flags(key: Callable[[str], KeyRecord | None]) -> dict[str, bool]:
+    """Return the further fields of :class:`StoredSettings`, given the function that looks up the keys of a state."""
     stored = key(SETTINGS_KEY)
-    settings = None if stored is None else core_keys.decode(stored.value, StoredSettings)
-    return settings is not None and settings.edge_keys_chosen
+    settings = (stored and core_keys.decode(stored.value, StoredSettings)) or StoredSettings()
+    return {"edge_keys_chosen": settings.edge_keys_chosen, "enforces_roles": settings.enforces_roles}
 
 
 def liveness_key(name: str) -> str:

@@ -13,7 +13,7 @@ from typing import Final
 from discovery import feature_levels
 from discovery.model import KeyRecord
 from discovery.reserved_keys import consul_names, core_keys, own_keys, sync_keys
-from discovery.reserved_keys.agents import has_chosen_edge_keys, stored_settings
+from discovery.reserved_keys.agents import stored_flags, stored_settings
 
 Lookup = Callable[[str], KeyRecord | None]
 """Returns the record of a key in a state."""
@@ -42,7 +42,9 @@ def are_kept_off(state: Lookup) -> bool:
 
 def awaits_default(state: Lookup, level: int) -> bool:
     """Return whether ``edge_keys`` is on although no operator has chosen that, so that the leader will turn it off."""
-    return level >= feature_levels.KEYS_OFF_EDGES and not are_kept_off(state) and not has_chosen_edge_keys(state)
+    if level < feature_levels.KEYS_OFF_EDGES or are_kept_off(state):
+        return False
+    return not stored_flags(state)["edge_keys_chosen"]
 
 
 def are_missing(state: Lookup) -> bool:

@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from discovery import model
+from discovery import feature_levels, model
 from discovery.access import host_tokens
 from discovery.reserved_keys import (
     consul_names,
@@ -23,6 +23,7 @@ from discovery.reserved_keys import (
     core_keys,
     openings,
     overlay_blocks,
+    project_keys,
     service_addresses,
     sync_keys,
 )
@@ -31,6 +32,7 @@ from discovery.reserved_keys.core_keys import decode
 from discovery.reserved_keys.issuer_record import Issuer
 from discovery.reserved_keys.issuer_rules import protects_nothing
 from discovery.traffic.holds import Intent
+from discovery.traffic.roles import Project
 
 _DIGITS_MAX: Final = 14  # of a Unix time in milliseconds
 
@@ -47,6 +49,7 @@ class Entry(NamedTuple):
         command: the command that changes them, if there is one.
         has_agent_records: some of the keys are those of :mod:`discovery.store.tables.agent_records`.
         is_audited: the audit trail records every change, as for the keys of users.
+        level: below this feature level, ``apply`` takes the keys for those of users.
     """
 
     prefix: str
@@ -55,6 +58,7 @@ class Entry(NamedTuple):
     command: str = ""
     has_agent_records: bool = False
     is_audited: bool = False
+    level: int = 0
 
     @property
     def folder(self) -> str:
@@ -193,6 +197,7 @@ TABLE: Final = (
         _record(service_addresses.AddressRecord, _is_key_of_address),
         "service",
     ),
+    Entry(project_keys.PREFIX, "a Compose project", _record(Project), "project", level=feature_levels.ACTIVE_HOSTS),
     # The catalog of agents and Consul clients
     Entry(core_keys.NODES, "a node", _record(consul_records.NodeRecord, _is_key_of_node), has_agent_records=True),
     Entry(consul_names.SERVICES, "a Consul service", _record(consul_records.ServiceRecord, _is_key_of_service)),
@@ -243,9 +248,9 @@ def find(key: str) -> Entry | None:
     return _BY_PREFIX.get(f"{folder}/{name}{slash}") or _BY_PREFIX.get(f"{folder}/")
 
 
-def hidden_from(prefix: str) -> frozenset[Entry]:
+def hidden_from(prefix: str, level: int = feature_levels.LEVEL) -> frozenset[Entry]:
     """Return the entries whose keys a list or a watch of a prefix leaves out."""
-    return frozenset(entry for entry in spared_by(prefix) if not prefix.startswith(entry.folder))
+    return frozenset(entry for entry in spared_by(prefix, level) if not prefix.startswith(entry.folder))
 
 
 def is_hidden_from(prefix: str, key: str) -> bool:
@@ -253,9 +258,10 @@ def is_hidden_from(prefix: str, key: str) -> bool:
     return not prefix.startswith(FOLDERS) and find(key) is not None
 
 
-def spared_by(prefix: str) -> frozenset[Entry]:
+def spared_by(prefix: str, level: int = feature_levels.LEVEL) -> frozenset[Entry]:
     """Return the entries whose keys a delete of a prefix leaves out."""
-    return frozenset(entry for entry in TABLE if entry.prefix.startswith(prefix) and entry.prefix != prefix)
+    known = (entry for entry in TABLE if entry.level <= level)
+    return frozenset(entry for entry in known if entry.prefix.startswith(prefix) and entry.prefix != prefix)
 
 
 def write_rule(key: str, value: bytes) -> str:

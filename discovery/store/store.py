@@ -396,8 +396,8 @@ class Store:
         return self._tables.keys.holds.hosts
 
     def served(self, spec: Instance) -> Instance:
-        """Return an instance as it would be served under the present holds of its ID and its host."""
-        return self._tables.keys.holds.serve(spec, self.intent(spec.namespace, spec.service, spec.id))
+        """Return an instance as it would be served under the present holds and its service's active host."""
+        return self._tables.serve(spec, self.intent(spec.namespace, spec.service, spec.id))
 
     def service(self, namespace: str, service: str) -> ServiceRecord | None:
         """Return the service's settings, or ``None``."""
@@ -465,6 +465,11 @@ class Store:
     def services_with_callers(self) -> Collection[tuple[str, str]]:
         """A live view of the namespace and name of each service that has ``allow_from``."""
         return self._tables.catalog.with_callers
+
+    @property
+    def active_hosts(self) -> Mapping[tuple[str, str], str]:
+        """A live view of the ``active_host`` of each service that has one, by namespace and name."""
+        return self._tables.catalog.active_hosts
 
     def services_with_losses(self) -> Iterator[tuple[ServiceState, Loss | None]]:
         """Yield the services with a loss, crashes or :attr:`impaired` instances, and those that are away with a host.

@@ -105,22 +105,28 @@ def own(spec: Instance) -> Instance:
     return replace(spec, status=spec.declared.status, weight=spec.declared.weight, declared=None)
 
 
-def served(spec: Instance, intent: Intent) -> Instance:
-    """Return an instance as every interface shows it. ``intent`` includes the maintenance of its host."""
+def served(spec: Instance, intent: Intent, *, is_inactive: bool = False) -> Instance:
+    """Return an instance as every interface shows it.
+
+    Args:
+        intent: includes the maintenance of its host.
+        is_inactive: its service has another active host.
+    """
     spec = own(spec)
-    if not intent.holds or spec.is_mirrored:
+    if not (intent.holds or is_inactive) or spec.is_mirrored:
         return spec
     status = next((status for kind, status in STATUS_OF.items() if kind in intent.holds), spec.status)
-    if spec.status == "maintenance":  # a drain must not expose it to removal by its checks
-        status = spec.status
+    if is_inactive or spec.status == "maintenance":  # a drain must not expose it to removal by its checks
+        status = "maintenance"
     weight = intent.weight if "weight" in intent.holds else spec.weight
-    return replace(spec, status=status, weight=weight, declared=Declared(spec.status, spec.weight, intent.holds))
+    declared = Declared(spec.status, spec.weight, intent.holds, is_inactive)
+    return replace(spec, status=status, weight=weight, declared=declared)
 
 
 def with_holds_of(spec: Instance, stored: Instance) -> Instance:
     """Return an instance as it is served under the holds that a stored copy of it shows."""
     intent = Intent(stored.declared.holds, stored.weight) if stored.declared else NO_INTENT
-    return served(spec, intent)
+    return served(spec, intent, is_inactive=stored.is_inactive)
 
 
 def withholding(spec: Instance) -> list[HoldKind]:

@@ -153,6 +153,7 @@ class Hosts:
         self._has_seen_loopback = False
         self._with_private_projects: Final[dict[str, str]] = {}  # the environment of each such host
         self._container_names: Final[dict[str, ContainerNames]] = {}  # by environment; filled on first use
+        self._outside: Final[dict[str, frozenset[str]]] = {}  # likewise
         self._by_name: Final[dict[str, Host]] = {}
         self._by_address: Final[dict[str, set[str]]] = {}
         self._by_bridge: Final[dict[str, set[str]]] = {}
@@ -222,6 +223,7 @@ class Hosts:
             environments.add(self.own.network.environment)
         self.private_environments = environments
         self._container_names.clear()
+        self._outside.clear()
         self._callers.clear()
         self._viewpoints.clear()
         self._spans.clear()
@@ -256,6 +258,15 @@ class Hosts:
             listed = (each.container_services for each in networks if each.environment == environment)
             self._container_names[environment] = ContainerNames(environment, chain.from_iterable(listed))
         return self._container_names[environment]
+
+    def outside(self, environment: str) -> frozenset[str]:
+        """Return the names of the hosts that are not in an environment."""
+        if environment not in self._outside:
+            hosts = filter(None, map(self.named, self._by_name))
+            self._outside[environment] = frozenset(
+                each.name for each in hosts if each.network.environment != environment
+            )
+        return self._outside[environment]
 
     def named(self, name: str) -> Host | None:
         """Return the host of an agent."""
@@ -303,7 +314,7 @@ class Hosts:
         return self._viewpoints[host.name]
 
     def _build_viewpoint(self, host: Host) -> Viewpoint:
-        alone = _alone(host)
+        alone = _alone(host)._replace(foreign_hosts=self.outside(host.network.environment))
         agents = {host.name}  # several can run on one machine
         advertises_interface = host.address in host.network.addresses
         for other in self._by_name.values():
@@ -393,6 +404,8 @@ def seen_from(viewpoint: Viewpoint | None, spec: Instance) -> Instance | None:
     if not host and not spec.meta:  # nothing says where it runs
         return spec
 
+    if viewpoint.foreign_hosts:
+        viewpoint = viewpoint.for_service(spec.namespace, spec.service)
     is_other_site = sites.is_mirror(spec.namespace)
     addresses, reason = reach.decide(viewpoint, spec.addresses, dict(spec.meta), host, is_other_site=is_other_site)
     if reason == "overlay" and viewpoint.silent_peers:

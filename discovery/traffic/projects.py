@@ -23,18 +23,16 @@ _NETWORKS: Final = "container.project_networks"
 _SHARED_PORTS: Final = "container.shared_ports"
 _OPEN_TO: Final = "container.open_to"
 
-Verdict = Literal["member", "opened", "shared_port", "declared_port", "other_network", "undeclared_port", "private"]
+Verdict = Literal["member", "opened", "shared_port", "other_network", "private"]
 """Why a call is allowed or refused.
 
 - ``member``: the caller is in the same project, and shares a network with the container.
 - ``opened``: a label or ``discovery overlay open`` has opened the container to the caller.
 - ``shared_port``: the port is labeled, or published beyond loopback.
-- ``declared_port``: the caller is a host with private projects, and the container declares the port.
 - ``other_network``: refused; the caller is in the same project, but shares no network with the container.
-- ``undeclared_port``: refused; the caller is such a host, and the container does not declare the port.
-- ``private``: refused; the caller is anything else, including a host that does not enforce these rules.
+- ``private``: refused; the caller is anything else, including another host itself.
 """
-ALLOWING: Final[frozenset[Verdict]] = frozenset({"member", "opened", "shared_port", "declared_port"})
+ALLOWING: Final[frozenset[Verdict]] = frozenset({"member", "opened", "shared_port"})
 
 
 class CallerGroup(msgspec.Struct, frozen=True, order=True):
@@ -74,18 +72,21 @@ class ContainerService(msgspec.Struct, frozen=True, omit_defaults=True):
         namespace: without the host's environment.
         is_in_project: whether the namespace is a private project, and the name that of its Compose service.
         aliases: the further names by which the project's containers call it.
-        has_volume: whether the container stores data in a volume.
         hostnames: those of the aliases that name an instance in DNS, and so may mean one container among several.
         networks: those of its containers. Its bare names exist only for the callers on one of them.
+        is_apart: it is a Compose service, but another host has the project, or none does. Without a name, it stands
+            for a one-off container.
+        is_replicated: a container is declared as a replica.
     """
 
     namespace: str
     name: str
     is_in_project: bool = False
     aliases: tuple[str, ...] = ()
-    has_volume: bool = False
     hostnames: tuple[str, ...] = ()
     networks: tuple[str, ...] = ()
+    is_apart: bool = False
+    is_replicated: bool = False
 
 
 class PrivateContainer(msgspec.Struct, frozen=True):
@@ -93,14 +94,12 @@ class PrivateContainer(msgspec.Struct, frozen=True):
 
     Args:
         service: its Compose service.
-        declared_ports: those that it labels, exposes or publishes, except on loopback alone.
         shared_ports: those that it labels, or publishes beyond loopback.
         open_to: the callers in its label ``discovery.open_to``.
     """
 
     service: str
     group: CallerGroup
-    declared_ports: tuple[str, ...] = ()
     shared_ports: tuple[str, ...] = ()
     open_to: tuple[str, ...] = ()
 
@@ -130,7 +129,7 @@ class PrivateContainer(msgspec.Struct, frozen=True):
         return meta
 
 
-def from_meta(meta: Mapping[str, str], declared_ports: tuple[str, ...]) -> PrivateContainer | None:
+def from_meta(meta: Mapping[str, str]) -> PrivateContainer | None:
     """Return the container that an instance's metadata describes, or ``None`` if it is not private."""
     if PROJECT not in meta:
         return None
@@ -140,23 +139,19 @@ def from_meta(meta: Mapping[str, str], declared_ports: tuple[str, ...]) -> Priva
 
     service, _, project = meta[PROJECT].partition(".")
     group = CallerGroup(project, items(_NETWORKS))
-    return PrivateContainer(service, group, declared_ports, items(_SHARED_PORTS), items(_OPEN_TO))
+    return PrivateContainer(service, group, items(_SHARED_PORTS), items(_OPEN_TO))
 
 
-def decide(
-    caller: CallerGroup | Literal["host"] | None, target: PrivateContainer, port: str, openings: Iterable[Opening]
-) -> Verdict:
+def decide(caller: CallerGroup | None, target: PrivateContainer, port: str, openings: Iterable[Opening]) -> Verdict:
     """Return whether a call is allowed, as the overlay's rules decide it. The container's own host reaches every port.
 
     Args:
-        caller: ``None`` for a container outside the projects, and for any caller on a host without private projects.
+        caller: ``None`` for another host itself, a container outside the projects, and any caller on a host without
+            private projects.
     """
-    group = caller if isinstance(caller, CallerGroup) else None
-    if verdict := target.opens_every_port(group, openings):
+    if verdict := target.opens_every_port(caller, openings):
         return verdict
     if port in target.shared_ports:
         return "shared_port"
-    if caller == "host":
-        return "declared_port" if port in target.declared_ports else "undeclared_port"
-    is_in_project = group is not None and group.project == target.group.project
+    is_in_project = caller is not None and caller.project == target.group.project
     return "other_network" if is_in_project else "private"

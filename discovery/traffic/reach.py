@@ -12,7 +12,7 @@ from __future__ import annotations
 import ipaddress
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from functools import lru_cache
 from typing import Final, Literal, NamedTuple
 
@@ -33,6 +33,8 @@ CLUSTER_PORTS_MAX: Final = limits.META_VALUE_CHARS_MAX // len("65535/sctp,")
 """The number of ports that fit there."""
 ENVIRONMENT: Final = "container.environment"
 """The key of the environment of a container's host, if that has one."""
+EVERY_ENVIRONMENT: Final = ("discovery_environments", "all")
+"""The metadata with which an instance that is no container serves the callers of every environment."""
 HEADER: Final = "X-Registry-Viewpoint"
 """A request with this header asks for the client's viewpoint. The response has it in the same header."""
 
@@ -54,6 +56,8 @@ class Viewpoint(NamedTuple):
         routed_bridges: the subnets of its routes that lead to other hosts' bridges without the overlay.
         silent_peers: the hosts that its tunnel does not reach. Their containers are suspect at their cluster addresses.
         environment: its callers get no containers of another one. Having none counts as an environment too.
+        foreign_hosts: the hosts of other environments, whose programs its callers do not get either. They can be too
+            many for the header, so only the daemons apply this.
     """
 
     agents: tuple[str, ...]
@@ -65,14 +69,22 @@ class Viewpoint(NamedTuple):
     routed_bridges: tuple[str, ...] = ()
     silent_peers: tuple[str, ...] = ()
     environment: str = ""
+    foreign_hosts: frozenset[str] = frozenset()
 
     def is_here(self, address: str) -> bool:
         """Return whether an address is that of this machine or of one of its containers."""
         return address in self.addresses or is_within(address, LOOPBACK) or is_within(address, self.bridges)
 
+    def for_service(self, namespace: str, service: str) -> Viewpoint:
+        """Return the viewpoint for one service. The nodes serve every environment."""
+        is_exempt = namespace == "system" and service == "discovery"
+        return self._replace(foreign_hosts=frozenset()) if is_exempt else self
+
     def to_header(self) -> str:
         """Return the value of :data:`HEADER`."""
-        return json.dumps(self._asdict(), separators=(",", ":"))
+        fields = self._asdict()
+        del fields["foreign_hosts"]
+        return json.dumps(fields, separators=(",", ":"))
 
 
 def from_header(text: str) -> Viewpoint | None:
@@ -117,6 +129,8 @@ def decide(
     """
     if CONTAINER_ID in meta and meta.get(ENVIRONMENT, "") != viewpoint.environment:
         return Reach((), "environment")
+    if viewpoint.foreign_hosts and not is_other_site and is_foreign_program(meta, host, viewpoint.foreign_hosts):
+        return Reach((), "environment")
 
     cluster_address = meta.get(CLUSTER_ADDRESS, "")
     if viewpoint.has_overlay and not is_other_site and is_canonical(cluster_address):
@@ -143,6 +157,12 @@ def decide(
     if is_first_withheld and is_canonical(published) and not viewpoint.is_here(published):
         return Reach((published,), "published")
     return Reach(kept, "loopback" if is_within(addresses[0], LOOPBACK) else "bridge")
+
+
+def is_foreign_program(meta: Mapping[str, str], host: str, foreign_hosts: Collection[str]) -> bool:
+    """Return whether an instance that is no container belongs to another environment, because its host does."""
+    key, value = EVERY_ENVIRONMENT
+    return host in foreign_hosts and CONTAINER_ID not in meta and meta.get(key) != value
 
 
 def _is_elsewhere(viewpoint: Viewpoint, meta: Mapping[str, str], host: str) -> bool:

@@ -10,7 +10,7 @@ from discovery import limits, service_settings
 from discovery.access import mesh
 from discovery.errors import FieldError
 from discovery.feature_levels import LEVEL, NAMES
-from discovery.model import Policy, Service, is_label, is_name
+from discovery.model import REPLICATED, Policy, Service, is_label, is_name
 from discovery.naming import sites
 from discovery.traffic.selection import TIERS
 from discovery.validation.address_rules import HOST_NAME_CHARS_MAX, address_list
@@ -56,7 +56,8 @@ def service(spec: Service, level: int = LEVEL) -> list[FieldError]:
         errors += ttl(spec.default_ttl_ms, "default_ttl")
     if spec.policy is not None:
         errors += _check_no_policy(spec.policy) if spec.type == "external" else policy(spec.policy)
-    return errors + aliases(spec.aliases) + _check_callers(spec) + _check_service_address(spec)
+    errors += aliases(spec.aliases)
+    return errors + _check_callers(spec) + _check_service_address(spec) + _check_active_host(spec)
 
 
 def host_name(text: str, field: str, level: int = LEVEL) -> list[FieldError]:
@@ -97,6 +98,14 @@ def _check_service_address(spec: Service) -> list[FieldError]:
     if spec.service_address and spec.type != "headless":
         rule = f"must not be true for type {spec.type}, which has its own DNS answer: unset it, or use type headless"
         return [field_error("service_address", rule)]
+    return []
+
+
+def _check_active_host(spec: Service) -> list[FieldError]:
+    if spec.active_host is not None and spec.namespace == "system":
+        return [field_error("active_host", "must not be set in the namespace system")]
+    if spec.active_host not in (None, REPLICATED) and not is_name(spec.sole_host):
+        return [field_error("active_host", f"must be the name of a host, or {REPLICATED}", spec.active_host)]
     return []
 
 

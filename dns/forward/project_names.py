@@ -2,6 +2,7 @@
 
 In a project, a bare name means that project's service and nothing else. Only the daemon of the caller's own host can
 tell the project, from the source address of the query. If it cannot, the caller gets no address that could be wrong.
+A project that is apart on its host has no name in common with the other.
 No name of a project's service goes to an upstream. All other names are left to :mod:`.short_names`.
 """
 
@@ -43,6 +44,9 @@ def meaning(zone: Zone, labels: Labels, rtype: int, client: str) -> Meaning | No
 
     if caller not in (NO_PROJECT, UNKNOWN_PROJECT):
         own = caller.project.encode()
+        if _is_apart(host, own):
+            is_of_project = _is_bare(labels) or _is_service_of(zone, own, labels)
+            return Meaning() if is_of_project else _qualified(zone, names, labels)
         if text in names.by_project.get(own, ()):
             typed = (text,)  # an alias can have dots
         elif _has_own_network(zone, names, caller, typed):
@@ -60,8 +64,9 @@ def meaning(zone: Zone, labels: Labels, rtype: int, client: str) -> Meaning | No
         is_denied = short_names.denial(hosts, labels, client) is not None
         return Meaning() if is_denied else Meaning(short_names.complete(zone, labels))
 
-    may_be_in_project = any(service.is_in_project for service in host.network.container_services)
+    may_be_in_project = any(each.is_in_project or each.is_apart for each in host.network.container_services)
     is_ambiguous = is_name_of_project or (_is_bare(labels) and may_be_in_project)
+    is_ambiguous |= bool(labels) and _is_apart(host, labels[-1]) and _is_service_of(zone, labels[-1], labels)
     if host is not hosts.own and (is_ambiguous or text in names.bare):
         return Meaning(rcode=codes.SERVFAIL)  # musl then waits for the response of the caller's own daemon
     return Meaning() if is_ambiguous else _qualified(zone, names, labels)
@@ -71,6 +76,18 @@ def _is_bare(labels: Labels) -> bool:
     """Return whether a name lacks a namespace."""
     is_single_label = len(labels) == 1 and labels != policy.LOCALHOST
     return is_single_label or short_names.has_search_domain(labels)
+
+
+def _is_apart(host: Host, project: bytes) -> bool:
+    """Return whether a host has containers that only share their project's name with another host's."""
+    return any(each.is_apart and each.namespace.encode() == project for each in host.network.container_services)
+
+
+def _is_service_of(zone: Zone, project: bytes, labels: Labels) -> bool:
+    """Return whether a name has the form ``db.shop``, and the cluster has it in this project."""
+    if labels[1:] != (project,):
+        return False
+    return _is_listed(zone.hosts, labels) or short_names.has_service(zone, project, labels[0])
 
 
 def _has_own_network(zone: Zone, names: ContainerNames, caller: CallerGroup, labels: Labels) -> bool:

@@ -52,7 +52,7 @@ def hosts(tmp_path_factory):
 def shop(hosts):
     """A Compose project on two hosts, in which only `api` has labels."""
     n1, _, _, worker = hosts
-    shop = Project("shop", SHOP)
+    shop = Project("shop", SHOP, share=False)
     shop.up(n1, "api", "db")
     shop.up(worker, "client")
     for service in ("api", "db"):

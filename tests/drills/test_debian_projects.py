@@ -107,11 +107,12 @@ def wait_until(attempt, expected, what):
 def test_example_of_the_readme(hosts):
     n1, _, n3 = hosts
     [file] = code_blocks("../README.md", README_SECTION, "yaml")
-    start_web, run_client = code_blocks("../README.md", README_SECTION)[1].splitlines()
+    share, start_web, run_client = code_blocks("../README.md", README_SECTION)[1].splitlines()
     for host in (n1, n3):
         host.import_busybox()
         host.write("/root/compose.yaml", file)
     try:
+        n1.output(share)
         n1.output(start_web)
         cluster_addresses(n1, "web", "shop")
 
@@ -309,13 +310,6 @@ def test_outsider_reaches_only_labeled_and_published_ports(hosts, outsiders, cal
             assert caller.call(target, PORT, "udp") == {REFUSED: 1}
             assert caller.call(target, LOOPBACK_PORT) == {REFUSED: 1}
         assert caller.call("db.vault", EXPOSED_PORT) == {REFUSED: 1}
-
-
-def test_other_host_reaches_only_declared_ports(hosts, outsiders):
-    [address] = cluster_addresses(hosts[0], "db", "vault")
-    for host in hosts[1:]:
-        assert call(host, None, address, port=EXPOSED_PORT) == {"db.vault@n1": 1}
-        assert call(host, None, address, port=PORT) == {REFUSED: 1}
 
 
 def test_label_opens_a_container_to_one_project(outsiders):

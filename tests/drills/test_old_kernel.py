@@ -31,6 +31,7 @@ PROJECT_TESTS = (
 FILES = [
     *(f"tests/drills/test_service_address_kernel.py::{name}" for name in SERVICE_TESTS),
     *(f"tests/drills/test_private_projects_kernel.py::{name}" for name in PROJECT_TESTS),
+    "tests/drills/test_fence_kernel.py",
     "tests/drills/test_overlay_kernel.py",
     "tests/drills/test_rule_changes_kernel.py",
 ]

@@ -25,7 +25,7 @@ FRONT = CallerGroup("shop", ("shop_front",))
 BLOG = CallerGroup("blog", ("shop_back",))  # it has joined a network of shop
 DECLARED, UNDECLARED = 80, 81
 PATIENCE_S = 120  # TCP gives up after 127 s; under emulation, applying the rules takes over 10 s
-PRIVATE = PrivateContainer("web", BACK, declared_ports=("80/tcp", "80/udp"))
+PRIVATE = PrivateContainer("web", BACK)
 
 
 class Projects:
@@ -84,7 +84,7 @@ def source_seen(caller, server, address):
 @pytest.mark.parametrize("br_netfilter", [0, 1])
 def test_kernel_agrees_with_the_rule_and_refuses_at_once(shop, br_netfilter):
     site = shop.site
-    callers = {site.there: "host"}
+    callers = {site.there: None}
     for host, bridge in ((site.here, "br0"), (site.here, "br1"), (site.there, "br1")):
         host.set_sysctl("bridge/bridge-nf-call-iptables", br_netfilter)
         for group in (BACK, FRONT, BLOG, None):

@@ -166,6 +166,8 @@ class Selector:
         return record.spec if viewpoint is None else seen_from(viewpoint, record.spec)
 
     def _addresses(self, record: InstanceRecord) -> tuple[str, ...]:
+        if record.spec.is_inactive:  # in its panic mode, Envoy would call even an unhealthy endpoint
+            return ()
         spec = self.seen(record)
         return () if spec is None else routed_addresses(spec)
 

@@ -60,8 +60,8 @@ containers that nothing registers.
 
 The first line is the verdict. Below it are the services that are down, degraded, drained or away with a host in
 maintenance, then the suspect instances, the findings and the hosts.
-Gives advice if calls cannot reach the containers of another host, or if one service of a project has volumes on
-several hosts. Services do not affect the exit code.
+Gives advice if calls cannot reach the containers of another host. A second copy of a service that is neither a replica
+nor a standby is a problem. Otherwise, services do not affect the exit code.
 
 Exit codes: 0 the cluster itself works, with or without advice; 1 there is a problem, or no server is reachable.
 
@@ -223,6 +223,7 @@ def _collect_facts(
         tokens = _fetch_list(node, "tokens", "?limit=10000") if lists_tokens else ()
         syncs = _fetch_list(node, "syncs")
         outages = options.read_optional(node, f"{API}outages")
+        projects = options.read_optional(node, f"{API}projects")
         fleet = Fleet(all_agents)
         instances = _fetch_ready_instances(node) if fleet.may_have_obstacles else []
         settings = options.read_optional(node, f"{API}settings") if fleet.has_private_projects else None
@@ -237,6 +238,7 @@ def _collect_facts(
         outages=outages,
         instances=instances,
         settings=settings,
+        projects=projects,
         dns_failures=dns_probe.failures(name_servers, timeout_s),
     )
     return _with_holds(facts, server, token, timeout_s)

@@ -167,9 +167,10 @@ def run(file: Path) -> None:
 @overlay.command()
 def down() -> None:
     """Remove the tunnel and rules until the container process next runs."""
-    from discovery.network.kernel import control
+    from discovery.network.kernel import control, nftables
 
     try:
         control.remove()
+        nftables.delete_fence()
     except OSError as error:
         output.fail(str(error), hint="run this as root")

@@ -90,6 +90,14 @@ def _upgrade(directory: Path, deadline: float, report: Callable[[str], None]) ->
     """Upgrade, and return the progress before and after it, and the losses. Raises RegistryError if it fails."""
     daemon = _find_daemon(directory)
     baseline = Baseline(daemon, directory)
+    if baseline.closing_ports:
+        ports = printable(", ".join(baseline.closing_ports))
+        output.warn(
+            f"once a container's host is upgraded, programs on other hosts no longer reach these ports: {ports}"
+        )
+        output.hint(
+            "to keep one open, label it with discovery.port, or run `discovery overlay open SERVICE.PROJECT --to '*'`"
+        )
     before = upgrade_status.read(daemon)
     after = replace_processes(daemon, before, deadline, report)
     try:

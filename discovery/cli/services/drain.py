@@ -377,6 +377,8 @@ def _obstacle(instance: Mapping[str, Any], kind: HoldKind) -> str:
     if remaining:
         commands = " and ".join(f"`{end_command(other, instance)}`" for other in remaining)
         return f"still held by {describe({'holds': remaining})}; end that with {commands}"
+    if instance.get("inactive"):
+        return "its service has another active host; see `discovery service promote --help`"
     if kind == "weight" or status not in _ENDED_BY:
         return ""
     if instance.get("status_reported"):

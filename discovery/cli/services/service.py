@@ -21,6 +21,8 @@ from discovery.client import http
 from discovery.client.instance import Instance
 from discovery.client.problem import format_problem
 from discovery.client.service_names import Service
+from discovery.explain import copies
+from discovery.model import REPLICATED
 from discovery.syntax import inputs
 from discovery.traffic import selection
 
@@ -46,6 +48,7 @@ _UNSET_NAMES: Final = {
     **{singular: name for name, singular in _SINGULARS.items()},
     **{name: name for name in service_settings.BY_NAME},
 }
+_SHOWN_BY_EVERY_SERVER: Final = frozenset(service_settings.BY_NAME) - {"active_host"}  # a write that omits it keeps it
 Json = dict[str, Any]
 """A service as the API returns it."""
 
@@ -113,7 +116,7 @@ def _flag(setting: service_settings.Setting) -> str:
 
 
 def _setting_options(command: Callable[..., None]) -> Callable[..., None]:
-    """Add an option for each setting. Only ``split`` has a command instead."""
+    """Add an option for each setting. ``split`` and ``active_host`` have commands instead."""
     for setting in reversed(service_settings.SETTINGS):  # as decorators apply
         flags = [_flag(setting)]
         if setting.name == "ports":
@@ -144,6 +147,8 @@ Examples:
   discovery service set web --failover east --failover west
   discovery service set api --allow-from web --allow-from 'ops/*'
   discovery service split web v1=90 v2=10
+  discovery service set web.shop --replicated
+  discovery service promote db.shop --host n3
   discovery service set db --type external --external-name db.example.net
   discovery service delete db""",
 )
@@ -176,6 +181,9 @@ def show(name: str, namespace: str, consistency: str | None, as_json: bool, clie
 @_service_options
 @_setting_options
 @click.option(
+    "--replicated", is_flag=True, help="Give calls to the instances of every host, not only of one active host"
+)
+@click.option(
     "--unset",
     multiple=True,
     type=options.Choice(tuple(_UNSET_NAMES)),
@@ -189,6 +197,7 @@ def show(name: str, namespace: str, consistency: str | None, as_json: bool, clie
 def set_(
     name: str,
     namespace: str,
+    replicated: bool,
     unset: tuple[str, ...],
     force: bool,
     if_revision: int | None,
@@ -203,6 +212,8 @@ def set_(
     """
     target = targets.service(name, namespace)
     changes = {setting: value for setting, value in values.items() if value is not None and value != ()}
+    if replicated:
+        changes["active_host"] = REPLICATED
     removed = {_UNSET_NAMES[setting] for setting in unset}
     if not changes and not removed:
         raise click.UsageError("give at least one setting to change, or --unset")
@@ -224,8 +235,11 @@ def set_(
 
 
 def _clearing(view: Json) -> Json:
-    """Return the values that clear those settings of a service that a write would otherwise keep."""
-    kept = service_settings.KEPT_IF_OMITTED
+    """Return the values that clear those settings of a service that a write would otherwise keep.
+
+    The active host stays, because without it the calls would go to every copy.
+    """
+    kept = (setting for setting in service_settings.KEPT_IF_OMITTED if setting.name != "active_host")
     return {setting.name: setting.default for setting in kept if not setting.is_default(view.get(setting.name))}
 
 
@@ -315,6 +329,38 @@ def split_(
         output.note(f"the split has changed; to undo that, run: {split.command_line(str(target), previous)}")
 
 
+@service.command()
+@_service_options
+@click.option("--host", required=True, help="The host whose instances get the calls from now on")
+@click.option("--force", is_flag=True, help="Go ahead although the former host cannot be reached")
+@options.if_revision
+@options.client
+def promote(
+    name: str, namespace: str, host: str, force: bool, if_revision: int | None, as_json: bool, client: http.Client
+) -> None:
+    """Give all calls of a service to its copy on one host.
+
+    The copies on other hosts become inactive, and their connections are reset. Nothing else moves the service, not
+    even the death of its host. The command does not touch the program: make a standby database a primary first.
+
+    With --force, the neighbors of the former host's copy can call it until that host hears of the change.
+    """
+    target = targets.service(name, namespace)
+    host = host.strip().lower()
+    if host == REPLICATED:
+        raise click.UsageError(
+            f"--host must name one host; for replicas, run `discovery service set {target} --replicated`"
+        )
+    before, view = _update(client, target, {"active_host": host}, (), if_revision, None, force=force)
+    output.show(view, f"{target} is active on {host}", as_json)
+    if not view["ready"]:
+        output.warn(f"no instance on {host} is ready, so calls fail; see `discovery explain {target}`")
+    if before.get("active_host") != host and (before.get("active_host") or view["instances"] > view["ready"]):
+        output.note(copies.STILL_RUNS)
+        if force:
+            output.note("On a host that cannot be reached, its neighbors can call it until that host hears of this.")
+
+
 def _update(
     client: http.Client,
     target: Service,
@@ -324,6 +370,7 @@ def _update(
     visible: str | None,
     *,
     may_create: bool = True,
+    force: bool = False,
 ) -> tuple[Json, Json]:
     """Change and remove settings with compare-and-swap. Return the service before (empty if absent) and after."""
     path = target.path()
@@ -332,14 +379,14 @@ def _update(
         current = {} if response.status == HTTPStatus.NOT_FOUND else output.require_success(response).json()
         if not (current or may_create):
             output.fail(f"{target} does not exist", hint="correct the name, or add --force before its first instance")
-        if current and not current.keys() >= service_settings.BY_NAME.keys():  # the write would drop those it omits
+        if current and not current.keys() >= _SHOWN_BY_EVERY_SERVER.union(changes):
             output.fail(f"{response.server} is too old to show all settings of {target}", hint="upgrade that server")
         if "aliases" in changes and {"aliases", "all"}.isdisjoint(removed):
             _reject_lost_aliases(current.get("aliases", []), changes["aliases"])
         kept = _clearing(current) if "all" in removed else current
         body = {key: value for key, value in kept.items() if key not in (*_READ_ONLY, *removed)} | dict(changes)
         query = {"if_revision": current.get("revision", 0) if if_revision is None else if_revision, "visible": visible}
-        response = client.write("PUT", http.with_query(path, query), body)
+        response = client.write("PUT", http.with_query(path, query | {"force": "true" if force else None}), body)
         if response.status != HTTPStatus.PRECONDITION_FAILED:
             break
     return current, output.require_success(response).json()
@@ -471,6 +518,8 @@ def _format_address(view: Mapping[str, Any]) -> str | None:
 def _format_setting(name: str, value: Any) -> object:
     if name == "ports":
         return output.ports(value)
+    if name == "active_host" and value == REPLICATED:
+        return "any (replicated)"
     if name == "split":
         return split.format_split(value)
     setting = service_settings.BY_NAME[name]

@@ -9,9 +9,11 @@ from discovery.containers.model import compose
 from discovery.containers.model.container import Container, Inspected
 from discovery.containers.model.labels import DEFAULT_NAMESPACE
 from discovery.containers.model.selection import Sources, select_services
-from discovery.network.model.targets import private_container
+from discovery.network.model.targets import open_ports, private_container
 from discovery.text import brief
 from discovery.traffic.projects import EVERY, Opening, PrivateContainer
+
+_Service = tuple[PrivateContainer, tuple[str, ...]]  # with the ports that are open while it is not private
 
 
 def effects(containers: Sequence[Container], before: Sources, after: Sources, openings: Sequence[Opening]) -> list[str]:
@@ -35,21 +37,23 @@ def of_service_addresses(tracking_hosts: Sequence[str]) -> list[str]:
     return [*lines, "To keep a service's addresses, first run `discovery service set NAME --no-service-address`."]
 
 
-def _private(containers: Sequence[Container], sources: Sources) -> list[tuple[str, PrivateContainer]]:
-    """Return the running Compose services with their names. Replicas count once."""
+def _private(containers: Sequence[Container], sources: Sources) -> list[_Service]:
+    """Return the running Compose services. Replicas count once."""
     found = set()
     for container in containers:
         specs = select_services(container, sources, DEFAULT_NAMESPACE).specs
         private = private_container(Inspected(container, networks={}), specs)
         if private is not None and not compose.is_one_off(container.labels):
-            found.add((f"{private.service}.{private.group.project}", private))
-    return sorted(found, key=lambda each: (each[1].group.project, each[0]))
+            ports = sorted({(port.port, port.protocol) for spec in specs for port in open_ports(container, spec)})
+            found.add((private, tuple(f"{number}/{protocol}" for number, protocol in ports)))
+    return sorted(found, key=lambda each: (each[0].group.project, each[0].service))
 
 
-def _becoming_private(services: Sequence[tuple[str, PrivateContainer]], openings: Sequence[Opening]) -> Iterator[str]:
+def _becoming_private(services: Sequence[_Service], openings: Sequence[Opening]) -> Iterator[str]:
     rows = []
-    for name, private in services:
-        lost = [port for port in private.declared_ports if port not in private.shared_ports]
+    for private, ports in services:
+        name = f"{private.service}.{private.group.project}"
+        lost = [port for port in ports if port not in private.shared_ports]
         if private.is_open_to(EVERY, openings):
             rows.append((name, "", "all"))
         else:
@@ -58,6 +62,7 @@ def _becoming_private(services: Sequence[tuple[str, PrivateContainer]], openings
         yield "These Compose services become private to their projects:"
         yield from _table(("SERVICE", "OTHER PROJECTS LOSE", "THEY KEEP"), rows)
         yield "To keep a project's access, first run `discovery overlay open SERVICE --to PROJECT` on a node."
+        yield "A project spans hosts only after `discovery project share NAME`."
         yield "In a project, a bare name such as `db` will mean only its own service. Write `db.default` for another."
 
 

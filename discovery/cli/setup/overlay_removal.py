@@ -23,7 +23,7 @@ from discovery.client.http import Unreachable, path
 from discovery.client.problem import format_problem
 from discovery.containers.model.overlay_files import REPORT
 from discovery.errors import RegistryError
-from discovery.network.kernel import control
+from discovery.network.kernel import control, nftables
 from discovery.system import user_files
 
 DRAIN_S_MAX: Final = 30
@@ -97,6 +97,7 @@ def _close(layout: Layout) -> None:
         overlay_runner.uninstall(layout)
     finally:
         control.remove()
+        nftables.delete_fence()
 
 
 def _with_data_dir(layout: Layout) -> Layout:

@@ -90,6 +90,8 @@ def upgrade(data_dir: Path) -> None:
     if os.geteuid() == 0 and _has_units_of_previous_release(directory):
         # With only Podman, the old drop-in has an empty list, which would erase the group of the new one.
         write(DROP_IN, DROP_IN.read_text("utf-8").replace("SupplementaryGroups=\n", ""), PUBLIC)
+        if UNIT.exists():  # the package replaces its own
+            write(UNIT, UNIT.read_text("utf-8").replace("Type=exec\n", "Type=notify\n"), PUBLIC)
         has_podman = runners.PODMAN_DROP_IN.exists() and runners.PODMAN_SOCKET.exists()
         runners.share_with_unit([runners.PODMAN_SOCKET] if has_podman else [], has_network=True)
         programs.systemctl("try-restart", UNIT.name)  # a process keeps the groups of its start

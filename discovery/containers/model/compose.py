@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
 from collections.abc import Mapping
 from typing import Final
 
 from discovery.model import OWN_SERVICE, is_name
 from discovery.naming import environments
+from discovery.syntax import inputs
 
 PROJECT: Final = "com.docker.compose.project"
 STACK: Final = "com.docker.stack.namespace"
 SWARM_SERVICE: Final = "com.docker.swarm.service.name"
+_REPLICATED: Final = "discovery.replicated"
 _SERVICE: Final = "com.docker.compose.service"
 _NUMBER: Final = "com.docker.compose.container-number"
 _ONE_OFF: Final = "com.docker.compose.oneoff"
@@ -20,6 +23,13 @@ _ONE_OFF: Final = "com.docker.compose.oneoff"
 def is_one_off(labels: Mapping[str, str]) -> bool:
     """Return whether ``compose run`` started the container. It has its service's labels but runs another command."""
     return labels.get(_ONE_OFF, "").lower() == "true"
+
+
+def is_replicated(labels: Mapping[str, str]) -> bool:
+    """Return whether a container's service may get calls on several hosts. Swarm places that of a stack itself."""
+    with contextlib.suppress(inputs.InvalidValue):  # the parser of the labels reports it
+        return STACK in labels or inputs.boolean(labels.get(_REPLICATED, "false").strip())
+    return False
 
 
 def service_of(labels: Mapping[str, str]) -> tuple[str, str] | None:
@@ -35,6 +45,12 @@ def service_of(labels: Mapping[str, str]) -> tuple[str, str] | None:
         return None
     namespace = dns_name(project)
     return f"{namespace}-project" if namespace == OWN_SERVICE[0] else namespace, dns_name(service)
+
+
+def registered_as(labels: Mapping[str, str], environment: str) -> tuple[str, str] | None:
+    """Like :func:`service_of`, with the namespace that the project has in an environment."""
+    member = service_of(labels)
+    return None if member is None else (environments.namespace_in(environment, member[0]), member[1])
 
 
 def replica_of(labels: Mapping[str, str]) -> str:

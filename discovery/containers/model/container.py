@@ -43,6 +43,7 @@ class Network(msgspec.Struct, frozen=True):
         ingress: whether it is the network of Swarm's routing mesh, which carries only traffic for published ports.
         prefix_length: that of its IPv4 subnet, or of its IPv6 subnet if the container has no IPv4 address on it.
         aliases: the further names of the container on it.
+        mac: its hardware address on it.
     """
 
     name: str
@@ -51,6 +52,7 @@ class Network(msgspec.Struct, frozen=True):
     ingress: bool = False
     prefix_length: int = 0
     aliases: tuple[str, ...] = ()
+    mac: str = ""
 
     @property
     def subnet(self) -> ipaddress.IPv4Network | ipaddress.IPv6Network | None:
@@ -105,7 +107,6 @@ class Container(msgspec.Struct, frozen=True):
         resolv_conf_path: where its ``resolv.conf`` is on the engine's host.
         gateways: those of its networks.
         is_internal: whether it is known to be only on internal networks.
-        has_volume: whether it can write to a volume, or to a mount where its image declares one.
     """
 
     engine: str
@@ -138,7 +139,6 @@ class Container(msgspec.Struct, frozen=True):
     resolv_conf_path: str = ""
     gateways: tuple[str, ...] = ()
     is_internal: bool = False
-    has_volume: bool = False
 
     @property
     def short_id(self) -> str:
@@ -283,7 +283,6 @@ def parse_inspection(engine: str, response: Any, *, variables: bool = False) -> 
         search_domains=tuple(_words(host.get("DnsSearch"))),
         resolv_conf_path=_as_str(payload.get("ResolvConfPath")),
         gateways=_gateways(network),
-        has_volume=_has_volume(payload.get("Mounts"), _as_dict(config.get("Volumes"))),
     )
 
 
@@ -373,6 +372,7 @@ def _networks(settings: dict[str, Any], *, swarm: bool) -> tuple[Network, ...]:
             swarm and name == INGRESS,
             _as_int(entry.get("IPPrefixLen")) or _as_int(entry.get("GlobalIPv6PrefixLen")),
             (*_words(entry.get("Aliases")), *_words(entry.get("DNSNames"))),
+            _as_str(entry.get("MacAddress")),
         )
         for name, entry in sorted((name, _as_dict(entry)) for name, entry in _as_dict(settings.get("Networks")).items())
     ]
@@ -387,14 +387,6 @@ def _gateways(settings: dict[str, Any]) -> tuple[str, ...]:
             if gateway := _as_str(_as_dict(entry).get(key)):
                 gateways.append(gateway)
     return tuple(gateways)
-
-
-def _has_volume(mounts: Any, declared: Mapping[str, Any]) -> bool:
-    for mount in map(_as_dict, mounts if isinstance(mounts, list) else ()):
-        is_declared_bind = mount.get("Type") == "bind" and _as_str(mount.get("Destination")) in declared
-        if mount.get("RW") is True and (mount.get("Type") == "volume" or is_declared_bind):
-            return True
-    return False
 
 
 def _published(value: Any) -> dict[str, tuple[Binding, ...]]:

@@ -13,7 +13,7 @@ from collections.abc import Mapping
 import msgspec
 
 from discovery import limits
-from discovery.containers.model import address
+from discovery.containers.model import address, compose
 from discovery.containers.model.container import Container
 from discovery.containers.model.labels import ServiceSpec
 from discovery.containers.model.selection import Sources, select_services
@@ -60,6 +60,7 @@ class Claim(msgspec.Struct, frozen=True):
         body: the body of the registration request, without the status.
         checks: probes that must also pass for the instance to be ready.
         tcp_ports: the ports in the container at which it gets calls, or ``None`` if that may be any.
+        is_compose_service: whether it is for the container's Compose service, and not for a further one.
     """
 
     key: Key
@@ -70,6 +71,7 @@ class Claim(msgspec.Struct, frozen=True):
     status: Status
     checks: tuple[Check, ...] = ()
     tcp_ports: tuple[int, ...] | None = ()
+    is_compose_service: bool = False
 
 
 class DesiredState(msgspec.Struct, frozen=True):
@@ -156,7 +158,9 @@ def _build_claim(
     key = (spec.namespace, spec.service, spec.id or container.short_id)
     name = container.name or container.short_id
     body = resolved.body() | ({"networks": list(endpoint.networks)} if endpoint.networks else {})
-    return Claim(key, container.id, name, container.started_at, body, status, checks, _tcp_ports(container, spec))
+    tcp_ports = _tcp_ports(container, spec)
+    is_compose_service = key[:2] == compose.registered_as(container.labels, options.sources.environment)
+    return Claim(key, container.id, name, container.started_at, body, status, checks, tcp_ports, is_compose_service)
 
 
 def _tcp_ports(container: Container, spec: ServiceSpec) -> tuple[int, ...] | None:

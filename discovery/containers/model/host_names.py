@@ -81,6 +81,7 @@ def merged(services: Iterable[ContainerService]) -> tuple[ContainerService, ...]
             aliases=tuple(aliases),
             hostnames=tuple(name for name in aliases if name in first.hostnames + service.hostnames),
             networks=tuple(networks[: limits.CONTAINER_NETWORKS_MAX]),
-            has_volume=first.has_volume or service.has_volume,
+            is_apart=first.is_apart or service.is_apart,
+            is_replicated=first.is_replicated or service.is_replicated,
         )
     return tuple(by_name[name] for name in sorted(by_name))

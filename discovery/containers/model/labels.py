@@ -53,6 +53,7 @@ class ServiceSpec:
         checks: the container ports that the container tracker probes, each with a check that has no target yet.
         overlay: whether the container may get a cluster address.
         open_to: the other projects that may call the container, if its own is private.
+        is_replicated: whether its Compose service is declared to have replicas on several hosts.
         has_labeled_ports: whether ``ports`` comes from port labels, rather than from exposed or published ports.
     """
 
@@ -77,6 +78,7 @@ class ServiceSpec:
     overlay: bool = True
     has_labeled_ports: bool = False
     open_to: tuple[str, ...] = ()
+    is_replicated: bool = False
 
     @property
     def overrides_address(self) -> bool:
@@ -211,6 +213,7 @@ _PARSERS: Final[Mapping[str, tuple[str, Callable[[str], Any]]]] = {  # label suf
     "health": ("require_healthy", _health),
     "overlay": ("overlay", inputs.boolean),
     "open_to": ("open_to", _projects),
+    "replicated": ("is_replicated", inputs.boolean),
 }
 
 

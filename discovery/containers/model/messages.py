@@ -15,6 +15,7 @@ from discovery.containers.model.overlay_files import Report, Services
 from discovery.containers.model.settings import TrackerSettings
 from discovery.model import Doubt
 from discovery.reserved_keys.overlay_blocks import OverlayHost, OverlayHosts
+from discovery.traffic.roles import Roles
 
 DOUBTS_MAX: Final = 128
 
@@ -65,5 +66,7 @@ class Bye(msgspec.Struct, frozen=True):
     """From the daemon: it is about to stop. From the process, in response: it has renewed its leases."""
 
 
-RECORDS: Final[tuple[type[msgspec.Struct], ...]] = (Greeting, Peers, Services, HostNames, Report, Doubts, Status, Bye)
+RECORDS: Final[tuple[type[msgspec.Struct], ...]] = (
+    Greeting, Roles, Peers, Services, HostNames, Report, Doubts, Status, Bye
+)  # fmt: skip
 """Records that are due together travel in this order."""

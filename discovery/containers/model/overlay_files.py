@@ -14,9 +14,11 @@ from discovery import limits
 from discovery.conditions import Condition
 from discovery.reserved_keys.overlay_blocks import OverlayHost, OverlayHosts
 from discovery.traffic.projects import GroupAddress, PrivateContainer
+from discovery.traffic.roles import Role
 
 DIRECTORY: Final = "overlay"  # in the data directory
 MEMBERSHIP: Final = "membership.json"
+ROLES: Final = "roles.json"
 REPORT: Final = "report.json"
 SERVICES: Final = "services.json"
 CONFIRMED_S_MAX: Final = limits.OVERLAY_QUARANTINE_S - 60
@@ -56,11 +58,16 @@ class Backend(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class BalancedService(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """A service with an address, and the instances for each of its ports, such as ``80/tcp``."""
+    """A service with an address, and the instances for each of its ports, such as ``80/tcp``.
+
+    Args:
+        active_host: the only host that may get its calls, or empty.
+    """
 
     namespace: str
     name: str
     ports: dict[str, tuple[Backend, ...]] = {}
+    active_host: str = ""
 
     def backends(self) -> list[Backend]:
         """Return the instances of all ports."""
@@ -103,6 +110,7 @@ class ClusterAddress(msgspec.Struct, frozen=True):
         ports: those that other hosts reach, such as ``80/tcp``.
         instances: the namespace, service and id of each instance that the address is for.
         private: who else may call it, if it is in a private project.
+        role: that of this host in its project and service.
     """
 
     started_at: str
@@ -110,6 +118,7 @@ class ClusterAddress(msgspec.Struct, frozen=True):
     ports: tuple[str, ...] = ()
     instances: tuple[tuple[str, str, str], ...] = ()
     private: PrivateContainer | None = None
+    role: Role = "active"
 
 
 class Report(msgspec.Struct, frozen=True):

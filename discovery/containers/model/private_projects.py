@@ -28,7 +28,7 @@ _TEMPORARY_NAME: Final = re.compile(r"[0-9a-f]{12}_.+")
 
 
 def services_of(container: Container, options: Options) -> Iterator[ContainerService]:
-    """Yield the services of a running or stopped container that the DNS of other hosts must know."""
+    """Yield the services of a running or stopped container. The host's roles decide which of them it reports."""
     member = compose.service_of(container.labels)
     if member is not None and not compose.is_one_off(container.labels):
         aliases = _names(container) - {member[1]}
@@ -37,10 +37,12 @@ def services_of(container: Container, options: Options) -> Iterator[ContainerSer
             *member,
             is_in_project=True,
             aliases=tuple(sorted(aliases)),
-            has_volume=container.has_volume,
+            is_replicated=compose.is_replicated(container.labels),
             hostnames=tuple(hostnames),
             networks=network_names(container.networks),
         )
+    elif member is not None:  # it has no names, but `discovery status` must tell why it finds none
+        yield ContainerService(member[0], "", is_apart=True)
     if options.sources.environment:
         sources = replace(options.sources, environment="")
         for spec in select_services(container, sources, options.namespace).specs:

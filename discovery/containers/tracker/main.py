@@ -24,6 +24,7 @@ from discovery.client.async_http import AsyncClient
 from discovery.containers.link import short_path
 from discovery.containers.model import address, desired, resolvers
 from discovery.containers.model.container import Container
+from discovery.containers.model.host_roles import HostRoles
 from discovery.containers.model.messages import Bye, Status
 from discovery.containers.model.selection import Sources
 from discovery.containers.model.settings import TrackerSettings
@@ -74,6 +75,9 @@ class Network(Protocol):
 
     def has_rules(self, container: Container) -> bool:
         """Return whether a container need not wait for its rules."""
+
+    def roles(self) -> HostRoles:
+        """Return this host's roles in the projects. A change calls ``on_rules``."""
 
     def conditions(self) -> Sequence[conditions.Condition]:
         """Return what is wrong with the network."""
@@ -145,10 +149,12 @@ class Tracker:
         if self._board is not None:
             settings = self._settings
             self._resolvers.append(ResolverWatcher(inventory, self._tasks, settings.dns_listen, settings.host_address))
-            names = NameWatcher(inventory, self._board, options, network.has_rules if network else lambda _: True)
-            self._tasks.spawn("names", names.run())
-            if network:
+            if network is None:
+                names = NameWatcher(inventory, self._board, options)
+            else:
+                names = NameWatcher(inventory, self._board, options, network.has_rules, network.roles)
                 network.follow(watcher, names.wake)
+            self._tasks.spawn("names", names.run())
         return watcher
 
     async def run(self, stop: asyncio.Event) -> None:

@@ -10,6 +10,7 @@ from discovery.containers.model import host_names, private_projects, project_nam
 from discovery.containers.model.container import Container, EngineNetwork
 from discovery.containers.model.desired import Options
 from discovery.containers.model.host_names import EngineProjects, HostNames
+from discovery.containers.model.host_roles import HostRoles
 from discovery.containers.tracker.inventory import Inventory, Reader
 
 REMOVED_S: Final = 60.0  # how long a removed container keeps its names for a successor
@@ -38,11 +39,18 @@ class NameWatcher(Reader):
 
     Args:
         has_rules: returns whether a container's calls would pass. Its first lookup waits until it is reported.
+        roles: returns this host's roles in the projects.
     """
 
     def __init__(
-        self, inventory: Inventory, board: NameBoard, options: Options, has_rules: Callable[[Container], bool]
+        self,
+        inventory: Inventory,
+        board: NameBoard,
+        options: Options,
+        has_rules: Callable[[Container], bool] = lambda _: True,
+        roles: Callable[[], HostRoles] = HostRoles,
     ) -> None:
+        self._roles = roles
         self._inventory = inventory
         self._board = board
         self._has_rules = has_rules
@@ -70,7 +78,7 @@ class NameWatcher(Reader):
         self.wake()
 
     def wake(self) -> None:
-        """Look again which containers have their rules."""
+        """Look again which containers have their rules, and at their roles."""
         if self._inventory.is_complete:
             self._wake.set()
 
@@ -98,9 +106,11 @@ class NameWatcher(Reader):
     def _describe_projects(self, networks: Mapping[str, EngineNetwork]) -> EngineProjects:
         if not self._options.sources.private_projects:
             return EngineProjects()
-        services = list(self._inherited.services([self._inventory.engine.url]))
-        for container in self._containers.values():
-            services += private_projects.services_of(container, self._options)
+        roles = self._roles()
+        services = list(filter(roles.outlasts_container, self._inherited.services([self._inventory.engine.url])))
+        for id, container in self._containers.items():
+            found = private_projects.services_of(container, self._options)
+            services += found if id in self._inventory.containers else filter(roles.outlasts_container, found)
         running = [each for each in self._inventory.containers.values() if each.alive and self._has_rules(each)]
         callers = private_projects.query_sources(running, networks, is_podman=self._inventory.is_podman)
-        return EngineProjects(host_names.merged(services), callers)
+        return EngineProjects(host_names.merged(roles.reported(services)), callers)

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from discovery.conditions import Condition
-from discovery.explain.cluster import contents, hosts, quorum, security
+from discovery.explain.cluster import contents, hosts, projects, quorum, security
 from discovery.explain.cluster.facts import ClusterFacts, Finding, NodeReport, is_pod
 from discovery.registry import lost_data
 from discovery.text import counted
@@ -190,6 +190,9 @@ RULES: Final[tuple[Callable[[ClusterFacts], Iterator[Finding]], ...]] = (
     hosts.check_suspect_hosts,
     hosts.check_calls,
     hosts.check_projects,
+    projects.check_copies,
+    projects.check_apart,
+    projects.check_network_names,
     contents.check_syncs,
     contents.check_sync_tokens,
     contents.check_quotas,

@@ -109,6 +109,7 @@ class ClusterFacts(msgspec.Struct, frozen=True):
     outages: Mapping[str, Any] | None = None
     instances: Sequence[Mapping[str, Any]] = ()
     holds: Mapping[str, Any] | None = None  # the body of /api/v1/holds
+    projects: Mapping[str, Any] | None = None  # the body of /api/v1/projects
     dns_failures: Mapping[NameServer, str] = {}  # why each name server did not answer this host
     settings: Mapping[str, Any] | None = None  # those of the cluster, if any host has private projects
     refusing_edge: NodeReport | None = None  # the client's edge, if it does not follow the node that gave these facts

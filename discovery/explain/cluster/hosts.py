@@ -156,7 +156,3 @@ def check_projects(facts: ClusterFacts) -> Iterator[Finding]:
     if facts.settings is not None and not facts.settings.get("service_addresses"):
         what = "has private projects without service addresses, so a caller can keep the address of a removed container"
         yield Finding("advice", "", what, "run `discovery settings --service-addresses`")
-    if scattered := fleet.scattered_volumes(map(Instance.from_json, facts.instances)):
-        names = brief(f"{name} ({brief(hosts)})" for name, hosts in scattered.items())
-        what = f"has containers with volumes on several hosts, {obstacles.SCATTERED_CAUSE}: {names}"
-        yield Finding("advice", "", what, obstacles.SCATTERED_REMEDY)

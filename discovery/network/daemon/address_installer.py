@@ -1,4 +1,4 @@
-"""Send the container process its peers and this host's service addresses, and tell DNS which callers can use them."""
+"""Send the container process its peers, roles and service addresses, and tell DNS which callers can use those."""
 
 from __future__ import annotations
 
@@ -24,8 +24,9 @@ from discovery.containers.model.overlay_files import Report, Services, is_recent
 from discovery.model import ChangeSet
 from discovery.network.daemon.address_plan import AddressPlan
 from discovery.registry.agent_directory import AgentDirectory
+from discovery.registry.projects import Projects
 from discovery.registry.served import ServedRegistry
-from discovery.reserved_keys import core_keys, openings, overlay_blocks, service_addresses
+from discovery.reserved_keys import core_keys, openings, overlay_blocks, project_keys, service_addresses
 from discovery.reserved_keys.agents import stored_settings
 from discovery.reserved_keys.core_keys import ALIVE
 from discovery.system.saved_copy import SavedCopy
@@ -41,7 +42,8 @@ CONFIRM_INTERVAL_S: Final = 100.0
 TROUBLE_S_MAX: Final = 15.0
 """How long DNS answers with addresses that may not work. Callers that start with their host must get them too."""
 SAVE_INTERVAL_S: Final = 10.0
-_PEER_KEYS: Final = (overlay_blocks.KEY, openings.PREFIX, core_keys.NODES, f"{ALIVE}/")
+_PEER_KEYS: Final = (overlay_blocks.KEY, openings.PREFIX, core_keys.NODES, f"{ALIVE}/", project_keys.PREFIX)
+_ROLE_KEYS: Final = (project_keys.PREFIX, core_keys.NODES, core_keys.SETTINGS)
 _FOLLOWED_KEYS: Final = (service_addresses.PREFIX, core_keys.SETTINGS, core_keys.SUSPECTS, *_PEER_KEYS)
 _FALLBACK: Final = "so its callers get the addresses of instances"
 NOT_INSTALLED: Final = Condition(
@@ -75,6 +77,7 @@ class AddressInstaller:
         self._on_change = on_change
         self._range = config.containers.overlay
         self._name = config.id
+        self._environment = config.containers.environment
         self._agents = AgentDirectory.of(registry)
         self._view = HostView.of(registry)
         self._woken = asyncio.Event()
@@ -84,7 +87,7 @@ class AddressInstaller:
         self._services = replace(self._saved.value, is_saved_copy=True)
         # The rules outlast a restart, so what was last reported about them holds until the process connects.
         self._report = StateFile(directory / overlay_files.REPORT, Report()).value
-        self._has_new_peers = True
+        self._has_new_peers = self._has_new_roles = True
         self._plan = AddressPlan(self._services, self._range, Position(config.id, config.agent.locality))
         self._is_planning = False  # not before the store is current: it may be older than the file
 
@@ -116,6 +119,8 @@ class AddressInstaller:
         for change in change_set.changes:  # every write pays for this loop, so it calls no function of ours
             must_wake |= change.resource == "key" and change.name.startswith(_FOLLOWED_KEYS)
             self._has_new_peers |= must_wake and change.name.startswith(_PEER_KEYS)
+            if change.resource == "service" or (must_wake and change.name.startswith(_ROLE_KEYS)):
+                self._has_new_roles = must_wake = True
         if self._is_planning and (must_wake or self._plan.by_address):
             self._plan.applied(change_set.changes, time.time())
             must_wake |= bool(self._plan.due)
@@ -124,7 +129,7 @@ class AddressInstaller:
 
     def replaced(self) -> None:
         """Plan all services again."""
-        self._has_new_peers = True
+        self._has_new_peers = self._has_new_roles = True
         if self._is_planning:
             self._plan.replaced(self._registry.store, time.time())
         self._woken.set()
@@ -167,9 +172,15 @@ class AddressInstaller:
                 self._ticked_s = time.monotonic()
                 self._plan.review(self._plan.in_doubt)
                 self._has_new_peers |= bool(self._failed)  # the removal of a failed host changes no key of the overlay
+            self._send_roles()
             self._send_peers()
             await self._update_services()
         self._publish()
+
+    def _send_roles(self) -> None:
+        if self._registry.store.history and self._has_new_roles:
+            self._has_new_roles = False
+            self._link.send(Projects(self._registry.store, self._agents).roles(self._name))
 
     def _send_peers(self) -> None:
         if self._registry.store.history and self._has_new_peers:
@@ -184,6 +195,7 @@ class AddressInstaller:
             self._failed = tuple(name for name in self._agents.failed() if name != self._name)
             if self._range:
                 self._plan.set_inner_subnets(self._agents.hosts.inner_subnets(self._range))
+                self._plan.set_foreign_hosts(self._agents.hosts.outside(self._environment))
 
     def _is_current(self) -> bool:
         return bool(self._registry.store.history) and self._registry.has_leader()

@@ -79,6 +79,7 @@ class AddressPlan:
         self._range = cidr
         self._position = position
         self._inner_subnets: tuple[str, ...] = ()
+        self._foreign_hosts: frozenset[str] = frozenset()
         self._silent_peers: tuple[str, ...] = ()
         self._restore_ends_s = 0.0
         self._addresses: Final[dict[Service, set[str]]] = {}
@@ -145,6 +146,12 @@ class AddressPlan:
         self.due.update(self._subnet_users.affected(self._inner_subnets, subnets))
         self._inner_subnets = subnets
 
+    def set_foreign_hosts(self, hosts: frozenset[str]) -> None:
+        """Note the hosts of other environments."""
+        if hosts != self._foreign_hosts:
+            self._foreign_hosts = hosts
+            self.due.update(self._addresses)
+
     def set_missing_hosts(self, store: Store, failed: Collection[str], silent: tuple[str, ...], now_s: float) -> None:
         """Note the agents whose leases have expired, and the hosts that the tunnel does not reach."""
         before = self.failed_s
@@ -174,21 +181,28 @@ class AddressPlan:
             return
 
         previous = [self.by_address[address] for address in sorted(addresses)]
-        published = specs = candidates(store, *service)
+        published = specs = [spec for spec in candidates(store, *service) if not self._is_foreign(spec)]
         self._subnet_users.note(service, balancing.plain_addresses(specs))
         if now_s < self._restore_ends_s:
             specs = _without_revived(store, specs, previous)
         ports = self._selected(store, service, specs)
+        record = store.service(*service)
+        active_host = "" if record is None else record.spec.sole_host
         for entry in previous:
             for port in entry.ports.keys() - ports.keys():
-                last = (backend for backend in entry.ports[port] if backend.id not in ended)
+                last = (each for each in entry.ports[port] if each.id not in ended and active_host in ("", each.host))
                 ports[port] = tuple(self._kept(store, service, port, last, now_s < grace_ends_s))
-        entry = BalancedService(*service, dict(_without_lapsed(ports, now_s)))
+        entry = BalancedService(*service, dict(_without_lapsed(ports, now_s)), active_host)
 
         if len(specs) < len(published) or any(backend.unconfirmed_s is not None for backend in entry.backends()):
             self.in_doubt[service] = grace_ends_s
         if any(each != entry for each in previous):  # an entry that stays the same object is quick to compare
             self.by_address.update(dict.fromkeys(addresses, entry))
+
+    def _is_foreign(self, spec: Instance) -> bool:
+        if not self._foreign_hosts or sites.is_mirror(spec.namespace):
+            return False
+        return reach.is_foreign_program(dict(spec.meta), marks.host_of(spec), self._foreign_hosts)
 
     def _selected(self, store: Store, service: Service, specs: list[Instance]) -> dict[str, tuple[Backend, ...]]:
         if self._silent_peers:

@@ -55,20 +55,21 @@ class Flow(NamedTuple):
     movable_port: tuple[int, str] | None = None
 
 
-def forget_stale_flows(plan: KernelPlan, reached: Collection[str] | None) -> set[str]:
+def forget_stale_flows(plan: KernelPlan, reached: Collection[str] | None, moved: Collection[str] = ()) -> set[str]:
     """Delete the flows into the range that the plan would translate differently. Raises OSError.
 
     Args:
         reached: look only at the flows that lead to these addresses, or with ``None`` at all.
+        moved: the service addresses that have a new active host.
 
     Returns:
         The called addresses of the flows that it has looked at.
     """
     if reached is None or len(reached) > _FILTERS_MAX:
-        return _forget(plan, b"")
+        return _forget(plan, b"", moved)
     called = set()
     for address in reached:
-        called |= _forget(plan, _reply_filter(_SOURCE, address))
+        called |= _forget(plan, _reply_filter(_SOURCE, address), moved)
     return called
 
 
@@ -102,11 +103,11 @@ def _reply_filter(end: int, address: str) -> bytes:
     return netlink.attribute(_REPLY | _NESTED, addresses) + netlink.attribute(_FILTER | _NESTED, flags)
 
 
-def _forget(plan: KernelPlan, dump_filter: bytes) -> set[str]:
+def _forget(plan: KernelPlan, dump_filter: bytes, moved: Collection[str] = ()) -> set[str]:
     flows = list(_flows(IPv4Network(plan.tunnel.range), dump_filter))
     if not flows:
         return set()
-    is_stale = cache(staleness(plan))
+    is_stale = cache(staleness(plan, moved))
     for original, flow in flows:
         if is_stale(flow):
             body = _IPV4 + netlink.attribute(_ORIGINAL | _NESTED, original)
@@ -115,12 +116,13 @@ def _forget(plan: KernelPlan, dump_filter: bytes) -> set[str]:
     return {flow.called for _, flow in flows}
 
 
-def staleness(plan: KernelPlan) -> Callable[[Flow], bool]:
+def staleness(plan: KernelPlan, moved: Collection[str] = ()) -> Callable[[Flow], bool]:
     """Return the test of whether a flow is out of date."""
     tunnel = plan.tunnel
     translations = plan.translations()
     peer_blocks = {peer.block for peer in tunnel.peers}
     dead_places = {place for peer in plan.balancing.dead_peers for place in (peer.block, peer.address)}
+    host_of_block = {peer.block: peer.name for peer in tunnel.peers}
     own_address = gateway(tunnel.own)
     unidentified = access.source(tunnel.own, access.UNIDENTIFIED)
 
@@ -131,7 +133,15 @@ def staleness(plan: KernelPlan) -> Callable[[Flow], bool]:
             return began_without_rules or may_be_identified_now
         return (flow.called, flow.reached) not in translations
 
+    def is_at_active_host(flow: Flow) -> bool:
+        if host_of_block.get(block_of(flow.reached)) == plan.balancing.active_hosts.get(flow.called):
+            return True
+        has_slot = any(flow.reached in each for each in plan.balancing.slots.get(flow.called, {}).values())
+        return has_slot or (flow.called, flow.reached) in translations
+
     def is_stale_to_service(flow: Flow) -> bool:
+        if flow.called in moved and not is_at_active_host(flow):
+            return True
         if flow.reached in dead_places or block_of(flow.reached) in dead_places:
             return True
         slots = plan.balancing.slots.get(flow.called, {})

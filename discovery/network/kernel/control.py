@@ -12,11 +12,13 @@ import signal
 import subprocess
 import textwrap
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
 from discovery.conditions import Condition
-from discovery.network.kernel import conntrack, iptables, links, nftables, routing, rules, service_table
+from discovery.mappings import changed_keys
+from discovery.network.kernel import conntrack, fence_table, iptables, links, nftables, routing, rules, service_table
+from discovery.network.model.fence import Fence
 from discovery.network.model.host import INTERFACE, HostState
 from discovery.network.model.plan import Balancing, KernelPlan, Tunnel
 
@@ -101,12 +103,20 @@ def observe() -> HostState:
 
 
 def remove() -> None:
-    """Remove all that the overlay has added, even if ``ip`` and ``nft`` do not work. Raises OSError."""
+    """Remove the tunnel and its rules, even if ``ip`` and ``nft`` do not work. Raises OSError."""
     routing.delete_interface()  # first, because the rules guard it
     nftables.delete_tables()
     routing.delete_rules()
     routing.empty_group(links.KNOWN_PORTS_GROUP)  # hairpin mode stays: engines set it too
     _set_accept_rule("")
+
+
+def set_fence(fence: Fence) -> None:
+    """Replace the fence. It does not depend on the tunnel, so :func:`remove` leaves it. Raises OSError."""
+    if fence.subnets:
+        _run("nft -f -", fence_table.transaction(fence))
+    else:
+        nftables.delete_fence()
 
 
 def close_unguarded_tunnel() -> bool:
@@ -155,6 +165,7 @@ class Kernel:
         self._balancing: Balancing | None = None
         self._slot_counts: set[int] = set()  # those that have a chain
         self._called_earlier: set[str] = set()  # the addresses of flows that may be older than the table of services
+        self._active_hosts: Mapping[str, str] = {}  # for which the flows were last searched
         self._dropped_in_table = 0  # the part of dropped_calls that the installed counters show
         self._range = ""
         self._contents: object = None  # of the tables after the last change
@@ -229,10 +240,18 @@ class Kernel:
         """Install the slots. Then delete the stale flows, so that their next packets find the new slots."""
         from_slots = self._set_slots(plan.balancing)
         from_rules = None if before is None else conntrack.removed_destinations(before, plan)
-        if from_slots is None or from_rules is None:
-            self._called_earlier = conntrack.forget_stale_flows(plan, None)
+        active_hosts = plan.balancing.active_hosts
+        moved = [] if active_hosts is self._active_hosts else list(changed_keys(self._active_hosts, active_hosts))
+        moved = [address for address in moved if address in active_hosts]
+        if from_slots is None or from_rules is None or any(map(self._may_have_flows, moved)):
+            self._called_earlier = conntrack.forget_stale_flows(plan, None, moved)
         elif from_slots or from_rules:
             conntrack.forget_stale_flows(plan, from_slots | from_rules)
+        self._active_hosts = active_hosts
+
+    def _may_have_flows(self, address: str) -> bool:
+        """Return whether to search for a service's flows. Even for a filtered dump, the kernel visits every one."""
+        return address in self._called_earlier or nftables.was_called(address)
 
     def _set_slots(self, wanted: Balancing) -> set[str] | None:
         """Return the destinations that have lost slots and may have flows. ``None`` stands for any."""
@@ -252,9 +271,7 @@ class Kernel:
         self._balancing = wanted
         if installed is None or (installed.slots and not wanted.slots):  # the table is new, or gone
             return None
-        # Even for a filtered dump, the kernel visits every tracked flow.
-        called = (address for address in removed if address in self._called_earlier or nftables.was_called(address))
-        return {destination for address in called for destination in removed[address]}
+        return {destination for address in filter(self._may_have_flows, removed) for destination in removed[address]}
 
     def _change_slots(self, installed: Balancing | None, wanted: Balancing) -> dict[str, set[str]]:
         before = {} if installed is None else installed.slots

@@ -8,7 +8,7 @@ import struct
 from collections.abc import Iterator
 from typing import Final
 
-from discovery.network.kernel import service_table
+from discovery.network.kernel import fence_table, service_table
 from discovery.network.kernel.rules import GUARD_CHAINS, TABLE
 from discovery.system import netlink
 
@@ -21,12 +21,13 @@ _RULE_CHAIN, _SET_NAME, _SET_ELEMENTS = 2, 2, 3
 _LIST_ELEMENT, _ELEMENT_KEY, _DATA_VALUE = 1, 1, 1
 _TABLE: Final = 1  # every object has the name of its table in this attribute
 _OBJ_NAME, _OBJ_DATA, _COUNTER_PACKETS = 2, 4, 2
-_IP, _BRIDGE, _IP6 = 2, 7, 10
+_INET, _IP, _BRIDGE, _IP6 = 1, 2, 7, 10
 _NLM_F_REQUEST: Final = 1
 _HEADER: Final = struct.Struct("!BxH")  # struct nfgenmsg: family, and subsystem or generation
 _BATCH: Final = _HEADER.pack(socket.AF_UNSPEC, _DELTABLE >> 8)
 _OWN_TABLE: Final = netlink.attribute(_TABLE, TABLE.encode() + b"\0")
 _SERVICE_TABLE: Final = netlink.attribute(_TABLE, service_table.TABLE.encode() + b"\0")
+_FENCE_TABLE: Final = netlink.attribute(_TABLE, fence_table.TABLE.encode() + b"\0")
 _IPTABLES_TABLE: Final = "filter"
 _ABSENT: Final = (errno.ENOENT, errno.EOPNOTSUPP, errno.EAFNOSUPPORT, errno.EPROTONOSUPPORT)
 """The errors for a missing table, also in a kernel that cannot have it."""
@@ -44,7 +45,7 @@ def concerns(kind: int, payload: bytes) -> bool:
     table = netlink.text(_attributes(payload).get(_TABLE, b""))
     if table == service_table.TABLE:  # its elements change with every deployment
         return kind in (_DELTABLE, _DELRULE)
-    return table in (TABLE, _IPTABLES_TABLE)
+    return table in (TABLE, fence_table.TABLE, _IPTABLES_TABLE)
 
 
 def count_service_rules() -> int:
@@ -69,6 +70,17 @@ def has_guard() -> bool:
     """Return whether the rules exist that keep strangers out of the tunnel. Raises OSError."""
     chains = {netlink.text(_attributes(rule)[_RULE_CHAIN]) for rule in _dump(_GETRULE, _IP, _OWN_TABLE)}
     return chains >= GUARD_CHAINS and any(_dump(_GETRULE, _IP6, _OWN_TABLE))
+
+
+def has_fence() -> bool:
+    """Return whether both tables of the fence have rules. Raises OSError."""
+    return all(any(_dump(_GETRULE, family, _FENCE_TABLE)) for family in (_BRIDGE, _INET))
+
+
+def delete_fence() -> None:
+    """Delete the tables of the fence if they exist. Raises OSError."""
+    for family in (_BRIDGE, _INET):
+        _delete_table(family, _FENCE_TABLE)
 
 
 def generation() -> int | None:

@@ -47,13 +47,13 @@ table ip discovery_overlay {
     map by_port { type ipv4_addr . inet_proto . inet_service : ipv4_addr; }
     map by_address { type ipv4_addr : ipv4_addr; }
 
-    # The first four have bridge addresses.
+    # The first three have bridge addresses.
     set private { type ipv4_addr; }
     set open_to_all { type ipv4_addr; }
     set shared_ports { type ipv4_addr . inet_proto . inet_service; }
-    set declared_ports { type ipv4_addr . inet_proto . inet_service; }
     set private_cluster_addresses { type ipv4_addr; }
     set private_blocks { type ipv4_addr; }
+    set namesakes { type ifname . ipv4_addr . ipv4_addr; }
     map sources { type ifname . ipv4_addr : ipv4_addr; }
     map local_callers { type ifname . ipv4_addr : verdict; }
     map remote_callers { type ipv4_addr : verdict; }
@@ -170,6 +170,7 @@ table ip discovery_overlay {
         tcp flags & syn == syn tcp option maxseg size set rt mtu
         ct direction reply goto allow
         ct state related goto allow
+        iifname . ip saddr . ct original ip daddr @namesakes goto refuse_translated
         iifname != $link ip daddr & 255.255.255.0 @peer_blocks goto allow
         # The host's firewall decides about a call to a machine outside the overlay, as if it were made directly.
         ct original ip daddr & 255.255.255.0 @service_blocks ip daddr != @inner_subnets accept
@@ -192,10 +193,6 @@ table ip discovery_overlay {
         meta mark & $unknown_port == 0 iifname . ip saddr vmap @local_callers
         # A container can call before this host has learned who it is. It then repeats its packet.
         drop
-    }
-    chain from_host {
-        ip daddr . meta l4proto . th dport @declared_ports goto allow
-        goto refuse_translated
     }
 
     chain allow {
@@ -357,7 +354,6 @@ def _access_elements(plan: KernelPlan, chains: Mapping[frozenset[str], str]) -> 
     for peer in plan.tunnel.peers:
         if peer.has_private_projects:  # one of the previous release may have the overlay alone
             yield "private_blocks", str(IPv4Network(peer.block).network_address)
-        yield "remote_callers", f"{access.source(peer, access.HOST)} : goto from_host"
     for source, reached in plan.access.remote.items():
         yield "remote_callers", f"{source} : goto {chains.get(reached, 'refuse_translated')}"
     for caller, reached in plan.access.local.items():
@@ -366,6 +362,8 @@ def _access_elements(plan: KernelPlan, chains: Mapping[frozenset[str], str]) -> 
         yield "sources", f"{key} : {plan.access.sources[caller]}"
     for address in plan.access.open_to_all:
         yield "open_to_all", address
+    for caller, address in plan.namesakes:
+        yield "namesakes", f"{_quoted(caller.bridge)} . {caller.address} . {address}"
 
     for address, target in plan.targets.items():
         if target.private is not None:
@@ -373,8 +371,8 @@ def _access_elements(plan: KernelPlan, chains: Mapping[frozenset[str], str]) -> 
             yield from (("private", attachment.address) for attachment in target.attachments)
         for (port, protocol), bridge_address in target.ports.items():
             # A container outside the projects may share the network of a private one.
-            is_shared = target.private is None or f"{port}/{protocol}" in target.private.shared_ports
-            yield "shared_ports" if is_shared else "declared_ports", f"{bridge_address} . {protocol} . {port}"
+            if target.private is None or f"{port}/{protocol}" in target.private.shared_ports:
+                yield "shared_ports", f"{bridge_address} . {protocol} . {port}"
 
 
 def _quoted(interface: str) -> str:

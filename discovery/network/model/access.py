@@ -34,7 +34,7 @@ class Access(msgspec.Struct, frozen=True):
 
     Args:
         local: what each container of this host reaches on every port.
-        remote: the same for each source address of another host's containers.
+        remote: the same for each source address of another host.
         sources: the source address of each local container's calls to other hosts.
         open_to_all: what everybody reaches on every port.
     """
@@ -93,7 +93,7 @@ def plan_access(
         for each in peer.group_addresses:
             if IPV4.fullmatch(each.address) and block_of(each.address) == peer.block and each.address not in fixed:
                 remote[each.address] = reached_by(each.group)
-        remote[source(peer, OUTSIDER)] = frozenset()
+        remote[source(peer, OUTSIDER)] = remote[source(peer, HOST)] = frozenset()
 
     address_of: dict[CallerGroup | None, str] = {each.group: each.address for each in own.group_addresses}
     return Access(

@@ -13,7 +13,7 @@ from discovery.conditions import Condition
 from discovery.containers.model.overlay_files import Membership
 from discovery.network.model.access import Access
 from discovery.network.model.host import INTERFACE, HostState
-from discovery.network.model.targets import Target
+from discovery.network.model.targets import Caller, Target
 from discovery.reserved_keys import overlay_blocks
 from discovery.reserved_keys.overlay_blocks import OverlayHost
 
@@ -82,11 +82,13 @@ class Balancing(msgspec.Struct, frozen=True):
     Args:
         valid_until_s: the Unix time at which the kernel stops using them, or ``None`` if they cannot become wrong.
         dead_peers: those that the cluster and this host's probes both miss. Open connections to them are cut.
+        active_hosts: the only host of some addresses. When that changes, open connections to other hosts are cut.
     """
 
     slots: Mapping[str, Slots] = {}
     valid_until_s: float | None = None
     dead_peers: frozenset[OverlayHost] = frozenset()
+    active_hosts: Mapping[str, str] = {}
 
 
 class KernelPlan(msgspec.Struct, frozen=True):
@@ -95,6 +97,8 @@ class KernelPlan(msgspec.Struct, frozen=True):
     Args:
         targets: by cluster address.
         closed_bridges: those from which no cluster address can be called.
+        namesakes: each container of a project that is apart, with each service address of the other project of that
+            name. It must not reach even the ports that are open to all, because it takes them for its own.
     """
 
     tunnel: Tunnel
@@ -103,6 +107,7 @@ class KernelPlan(msgspec.Struct, frozen=True):
     services: ServiceRules = ServiceRules()
     balancing: Balancing = Balancing()
     access: Access = Access()
+    namesakes: frozenset[tuple[Caller, str]] = frozenset()
 
     def translations(self) -> set[tuple[str, str]]:
         """Return each cluster address and each service address with each bridge address that it may lead to."""

@@ -46,6 +46,7 @@ class Planner:
         self._blocks: frozenset[str] = frozenset()
         self._addresses: dict[tuple[str, str], list[str]] = {}  # by namespace and name; a restore can leave two
         self._slots: dict[str, Slots] = {}
+        self._active_hosts: dict[str, str] = {}  # by service address
         self._subnet_users: SubnetUsers[str] = SubnetUsers()
         self._unconfirmed_s: dict[str, list[float]] = {}  # by service address, the times of its unconfirmed instances
 
@@ -88,7 +89,11 @@ class Planner:
         rules = ServiceRules(surroundings.service_blocks, surroundings.inner_subnets, translations)
         in_use_s = [each for times in self._unconfirmed_s.values() for each in times if is_recent(each, now_s)]
         valid_until_s = min([wanted.confirmed_s, *in_use_s]) + CONFIRMED_S_MAX if is_confirmed else None
-        return rules, Balancing(self._slots, valid_until_s, frozenset(dead_peers))
+        return rules, Balancing(self._slots, valid_until_s, frozenset(dead_peers), self._active_hosts)
+
+    def addresses_in(self, namespace: str) -> list[str]:
+        """Return the service addresses of a namespace, as of the last plan."""
+        return [address for name, addresses in self._addresses.items() if name[0] == namespace for address in addresses]
 
     def _affected_by(self, surroundings: _Surroundings) -> Iterable[str]:
         before = self._surroundings
@@ -110,6 +115,8 @@ class Planner:
             self._subnet_users.note(address, (backend.address for backend in backends))
             if times := [backend.unconfirmed_s for backend in backends if backend.unconfirmed_s is not None]:
                 self._unconfirmed_s[address] = times
+        if any(_active_host(before.get(address)) != _active_host(services.get(address)) for address in changed):
+            self._active_hosts = {address: each.active_host for address, each in services.items() if each.active_host}
         if any(_name(before.get(address)) != _name(services.get(address)) for address in changed):
             self._blocks = frozenset(map(block_of, filter(IPV4.fullmatch, services)))
             self._addresses = {}
@@ -144,6 +151,10 @@ class Planner:
 
 def _name(service: BalancedService | None) -> tuple[str, str] | None:
     return None if service is None else (service.namespace, service.name)
+
+
+def _active_host(service: BalancedService | None) -> str:
+    return "" if service is None else service.active_host
 
 
 def _slots_of(

@@ -67,7 +67,7 @@ def target_of(inspected: Inspected, options: Options, bridges: list[Link]) -> Ta
     for spec in specs:
         if found := _attachments(inspected, spec, options, bridges):
             attachments |= {each.bridge: each for each in found}
-            ports |= {(port.port, port.protocol): found[0].address for port in _open_ports(container, spec)}
+            ports |= {(port.port, port.protocol): found[0].address for port in open_ports(container, spec)}
             instances.append((spec.namespace, spec.service, spec.id or container.short_id))
     if not instances:
         return None
@@ -104,9 +104,8 @@ def private_container(inspected: Inspected, specs: Sequence[ServiceSpec]) -> Pri
         return None
     labeled = [port for spec in specs if spec.has_labeled_ports for port in spec.ports]
     shared = [*labeled, *_published_ports(container)]
-    declared = [*shared, *(port for spec in specs for port in _open_ports(container, spec))]
     open_to = sorted({project for spec in specs for project in spec.open_to})
-    return PrivateContainer(member[1], group, _texts(declared), _texts(shared), tuple(open_to))
+    return PrivateContainer(member[1], group, _texts(shared), tuple(open_to))
 
 
 def callers_of(inspected: Inspected, bridges: list[Link]) -> Iterator[tuple[Caller, CallerGroup | None]]:
@@ -148,7 +147,7 @@ def _attachments(inspected: Inspected, spec: ServiceSpec, options: Options, brid
     return sorted(attachments, key=lambda each: each.bridge != default_bridge)
 
 
-def _open_ports(container: Container, spec: ServiceSpec) -> tuple[Port, ...]:
+def open_ports(container: Container, spec: ServiceSpec) -> tuple[Port, ...]:
     """Return the ports that other hosts reach. Publishing a port only on loopback says that it is private."""
     if spec.has_labeled_ports:
         return spec.ports

@@ -1,4 +1,4 @@
-"""Add to each claim the cluster address that is installed for its container.
+"""Pass on the claims that this host's roles allow, each with the cluster address that is installed for its container.
 
 The claims of a new container wait for its rules, so that no caller caches the container's bridge address. If those
 take too long, it is registered without a cluster address. An exit never waits.
@@ -7,7 +7,7 @@ take too long, it is registered without a cluster address. An exit never waits.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final, NamedTuple, cast
 
 from msgspec.structs import replace
@@ -17,8 +17,14 @@ from discovery.containers.model.desired import Claim
 from discovery.containers.model.overlay_files import ClusterAddress
 from discovery.containers.tracker.plan import Cause, ClaimSink
 from discovery.traffic.reach import CLUSTER_ADDRESS, CLUSTER_PORTS, CLUSTER_PORTS_MAX
+from discovery.traffic.roles import Role
 
 HOLD_S: Final = 5.0
+_CAUSES: Final[dict[Role, Cause]] = {
+    "inactive": Cause(detail="another host is active"),
+    "waiting": Cause(detail="the cluster has not said which host is active"),
+    "apart": Cause(detail="its project is not this host's"),
+}
 
 
 class _Wanted(NamedTuple):
@@ -31,9 +37,16 @@ class ClusterAddresses:
 
     Args:
         entries: those that the previous process has installed, by container.
+        role_of: returns the role of a container that has no entry.
     """
 
-    def __init__(self, sink: ClaimSink, entries: Mapping[str, ClusterAddress]) -> None:
+    def __init__(
+        self,
+        sink: ClaimSink,
+        entries: Mapping[str, ClusterAddress],
+        role_of: Callable[[str], Role] = lambda _: "active",
+    ) -> None:
+        self._role_of = role_of
         self._sink = sink
         self._entries = entries
         self._wanted: dict[str, _Wanted] = {}
@@ -83,8 +96,17 @@ class ClusterAddresses:
         if entry is not None and _is_of_run(entry, claims):
             self._end_hold(container)
             claims = [_with_address(claim, entry) for claim in claims]
-        if container not in self._holds:
-            self._sink.set_claims(container, claims, cause)
+            role = entry.role
+        elif container in self._holds:
+            return
+        else:
+            role = self._role_of(container)
+
+        if role == "inactive":  # the registry knows the active host only of the Compose service
+            claims = [claim for claim in claims if claim.is_compose_service]
+        elif role != "active":
+            claims = []
+        self._sink.set_claims(container, claims, cause if role == "active" else _CAUSES[role])
 
 
 def _is_of_run(entry: ClusterAddress | None, claims: Sequence[Claim]) -> bool:

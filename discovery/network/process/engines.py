@@ -10,6 +10,8 @@ from ipaddress import IPv4Address
 from typing import Final
 from urllib.parse import urlsplit
 
+from msgspec.structs import replace
+
 from discovery.conditions import Condition
 from discovery.containers.model.container import EngineNetwork, Inspected
 from discovery.containers.tracker.engine import Engine
@@ -55,6 +57,20 @@ class LocalEngine(Reader):
             is_listed = self._is_foreign or (id, container.started_at) in self.inventory.listed_runs
             if is_listed and not self._watcher.has_exited(container):
                 yield Inspected(container, self.networks, self.inventory.is_podman, self._gateways.get(id, ""))
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the stopped containers have been listed too."""
+        return self.is_known and self.inventory.is_complete
+
+    def all_containers(self) -> list[Inspected]:
+        """Return the running and the stopped containers. One whose exit only the kernel has reported has no pid."""
+        found = []
+        for container in self.inventory.containers.values():
+            if self._watcher.has_exited(container):
+                container = replace(container, pid=0)
+            found.append(Inspected(container, self.networks, self.inventory.is_podman))
+        return found
 
     def has_old_addresses(self) -> bool:
         """Return whether one of :meth:`containers` may have given up an address, which a new one can then have."""

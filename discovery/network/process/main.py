@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import logging
 import math
 import signal
@@ -23,10 +24,12 @@ from typing import Final
 from msgspec.structs import replace
 
 from discovery import __version__, conditions, limits
+from discovery.agent.record_file import boot_id
 from discovery.conditions import Condition
-from discovery.containers.model import overlay_files
+from discovery.containers.model import compose, overlay_files
 from discovery.containers.model.container import Container, Inspected
 from discovery.containers.model.desired import Options
+from discovery.containers.model.host_roles import HostRoles
 from discovery.containers.model.messages import Peers
 from discovery.containers.model.overlay_files import ClusterAddress, Report, Services
 from discovery.containers.tracker import main as tracker
@@ -41,14 +44,18 @@ from discovery.network.model import access, ledger, services
 from discovery.network.model.host import HostState, Link
 from discovery.network.model.plan import KernelPlan, Tunnel, closed_bridges, plan_tunnel
 from discovery.network.model.targets import Caller, Target, callers_of, target_of
+from discovery.network.process import fences
 from discovery.network.process.cluster_addresses import ClusterAddresses
 from discovery.network.process.engines import LocalEngine
 from discovery.network.process.membership import OverlayMembership
+from discovery.network.process.project_roles import ProjectRoles
 from discovery.system import process
 from discovery.system.saved_copy import SavedCopy
+from discovery.system.sd_notify import Notifier
 from discovery.system.state_file import StateFile
 from discovery.system.tasks import wait_for_event
 from discovery.traffic.projects import CallerGroup, GroupAddress
+from discovery.traffic.roles import Role, Roles
 
 logger: Final = logging.getLogger(__name__)
 
@@ -93,7 +100,9 @@ class Overlay:
         )
         # Without its copy, the next process only waits longer for its first round.
         self._report = SavedCopy(StateFile(directory / overlay_files.REPORT, Report()), "its report")
-        self.sink = ClusterAddresses(sink, self._report.value.containers)
+        self._roles = ProjectRoles(daemon.client, self._saved_roles(directory), self._on_roles)
+        self._fences = fences.Fences(directory, boot_id())
+        self.sink = ClusterAddresses(sink, self._report.value.containers, self._role_of)
         self.has_started = False
         self._ledger_file = StateFile(directory / LEDGER_FILE, ledger.Ledger())
         self._ledger = self._ledger_file.value
@@ -111,12 +120,38 @@ class Overlay:
         tasks.spawn("main", self._probes.verify_doubts())
         tasks.spawn("main", self._membership.run())
         tasks.spawn("main", self._membership.saved.run(durable=True))
+        tasks.spawn("main", self._roles.run())
+        tasks.spawn("main", self._roles.saved.run(durable=True))
+        tasks.spawn("main", self._fences.saved.run(durable=True))
         tasks.spawn("main", self._report.run())
         tasks.spawn("main", self._run())
         self._link.on(Peers, lambda peers: self._membership.offer(peers.cluster()))
+        self._link.on(Roles, self._roles.offer)
         self._link.on(Services, self._on_services)
         for follower in changes.followers(settings.overlay, self._on_host_change):
             tasks.spawn("main", follower)
+
+    def _saved_roles(self, directory: Path) -> SavedCopy[HostRoles]:
+        # Without a file, a host that has had a block comes from the previous release, and keeps what it serves.
+        unknown = HostRoles(Roles(is_enforced=not self._report.value.block))
+        saved = SavedCopy(StateFile(directory / overlay_files.ROLES, unknown), "the roles of its projects")
+        roles = replace(saved.value, host=self._settings.agent, environment=self._settings.environment)
+        saved.set(roles.in_boot(boot_id()))
+        return saved
+
+    def roles(self) -> HostRoles:
+        """Return this host's roles in the projects."""
+        return self._roles.saved.value
+
+    def _role_of(self, id: str) -> Role:
+        found = (engine.inventory.containers.get(id) for engine in self._engines)
+        container = next(filter(None, found), None)
+        return "waiting" if container is None else self.roles().of(container.labels)
+
+    def _on_roles(self) -> None:
+        self._woken.set()
+        for on_rules in self._on_rules:
+            on_rules()
 
     def _on_host_change(self) -> None:
         self._must_observe = True
@@ -141,7 +176,8 @@ class Overlay:
 
     def conditions(self) -> Sequence[Condition]:
         """Return what is wrong with the network."""
-        return [*(self._report.value.conditions if self.has_started else ()), *self._membership.conditions()]
+        raised = [*self._membership.conditions(), *self._roles.conditions(), *self._fences.conditions()]
+        return [*(self._report.value.conditions if self.has_started else ()), *raised]
 
     async def finish(self) -> None:
         """Wait for the change of the rules that is under way, and begin no other."""
@@ -177,7 +213,13 @@ class Overlay:
                     self._woken.clear()
 
     def _containers(self) -> dict[str, Inspected]:
-        return {each.container.id: each for engine in self._engines for each in engine.containers()}
+        """Return the running containers, except those whose role is about to be decided."""
+        running = [each for engine in self._engines for each in engine.containers()]
+        self._roles.follow(each.container.labels for each in running)
+        return {each.container.id: each for each in running if not self._is_undecided(each.container.labels)}
+
+    def _is_undecided(self, labels: Mapping[str, str]) -> bool:
+        return self.roles().of(labels) in ("apart", "waiting") and self._roles.is_asking(labels)
 
     async def _reconcile(self) -> Report:
         needs_repair = await self._poll()
@@ -186,6 +228,7 @@ class Overlay:
             await self._observe()
 
         state, settings = self._state, self._settings
+        await self._fences.update(self._engines, self.roles(), state)
         membership, path_mtus = self._membership.saved.value, self._probes.path_mtus
         tunnel, raised = plan_tunnel(
             membership, state, settings.overlay, settings.overlay_public, path_mtus, settings.environment
@@ -222,13 +265,17 @@ class Overlay:
         containers = self._containers()
         bridges = state.container_bridges(tunnel.own.address)
         has_old_addresses = any(engine.has_old_addresses() for engine in self._engines)
+        roles = {id: self.roles().of(each.container.labels) for id, each in containers.items()}
         targets = {}
         callers: dict[Caller, CallerGroup | None] = {}
         for id, inspected in containers.items():
+            if roles[id] == "apart":
+                callers.update((caller, None) for caller, _ in callers_of(inspected, bridges))
+                continue
             if target := self._target_of(inspected, bridges):
                 targets[id] = target
             callers.update(callers_of(inspected, bridges))
-        self._targets = {id: self._targets[id] for id in containers}
+        self._targets = {id: self._targets[id] for id in containers if roles[id] != "apart"}
         raised += await self._assign(targets, filter(None, callers.values()), tunnel.own.block)
         assigned = self._ledger
         groups = tuple(access.group_addresses(assigned, tunnel.own.block))
@@ -237,21 +284,25 @@ class Overlay:
         networks = (network for engine in self._engines for network in engine.networks.values())
         internal = {subnet for network in networks if network.is_internal for subnet in network.subnets}
         closed = closed_bridges(state, tunnel.own.address, internal)
-        targets_by_address = {addresses[id]: targets[id] for id in addresses}
+        # An inactive copy has its address for a promotion, but nothing leads from there to the container.
+        targets_by_address = {addresses[id]: targets[id] for id in addresses if roles[id] == "active"}
         wanted, dead_peers = self._services or Services(), self._probes.dead_peers
         rules, balancing = self._planner.plan(wanted, tunnel, state, targets_by_address, dead_peers, time.time())
         allowed = self._plan_access(tunnel, groups, targets_by_address.values(), callers)
         if has_old_addresses:  # as after a freeze: a new container would get the calls for the address's last owner
             state = state.without_new_ports()
-        await self._apply(KernelPlan(tunnel, targets_by_address, closed, rules, balancing, allowed), state)
+        namesakes = frozenset(self._namesakes([containers[id] for id in roles if roles[id] == "apart"], bridges))
+        await self._apply(KernelPlan(tunnel, targets_by_address, closed, rules, balancing, allowed, namesakes), state)
         self._probes.doubt({*wanted.suspect_hosts, *wanted.failed_s})
 
-        entries = {id: ClusterAddress(each.container.started_at) for id, each in containers.items()}
+        entries = {id: ClusterAddress(each.container.started_at, role=roles[id]) for id, each in containers.items()}
         for id, cluster_address in addresses.items():
             target = targets[id]
             ports = tuple(f"{port}/{protocol}" for port, protocol in sorted(target.ports))
             started_at = entries[id].started_at
-            entries[id] = ClusterAddress(started_at, cluster_address, ports, target.instances, target.private)
+            entries[id] = ClusterAddress(
+                started_at, cluster_address, ports, target.instances, target.private, roles[id]
+            )
         installed = Services() if self._kernel.service_error else wanted
         return Report(
             block=tunnel.own.block,
@@ -262,6 +313,12 @@ class Overlay:
             silent_peers=tuple(peer.name for peer in self._probes.silent_peers),
             group_addresses=groups,
         )
+
+    def _namesakes(self, apart: Iterable[Inspected], bridges: list[Link]) -> Iterator[tuple[Caller, str]]:
+        for inspected in apart:
+            if names := compose.registered_as(inspected.container.labels, self._settings.environment):
+                callers = [caller for caller, _ in callers_of(inspected, bridges)]
+                yield from itertools.product(callers, self._planner.addresses_in(names[0]))
 
     def _plan_access(
         self,
@@ -347,7 +404,8 @@ class Overlay:
         for id, inspected in self._containers().items():
             unmapped = ClusterAddress(inspected.container.started_at)
             entry = last.containers.get(id, unmapped)
-            entries[id] = entry if entry.started_at == unmapped.started_at else unmapped
+            entry = entry if entry.started_at == unmapped.started_at else unmapped
+            entries[id] = replace(entry, role=self.roles().of(inspected.container.labels))
         return replace(last, containers=entries, conditions=conditions.bounded(raised))
 
     def _publish(self, report: Report) -> None:
@@ -356,6 +414,8 @@ class Overlay:
         for id, entry in report.containers.items():
             if entry.address and entry != before.containers.get(id):
                 logger.info("mapped a cluster address", extra={"container": id[:12], "address": entry.address})
+            if entry.role != before.containers.get(id, ClusterAddress("")).role:
+                logger.info("container has a new role in its project", extra={"container": id[:12], "role": entry.role})
         for condition in report.conditions:
             if condition not in before.conditions or not self.has_started:
                 logger.warning("overlay needs attention: this host %s; %s", condition.what, condition.remedy)
@@ -372,6 +432,8 @@ class Overlay:
 def run(directory: Path) -> bool:
     """Run until a signal, or until the settings change. Return whether to start again, as after SIGHUP."""
     logger.info("container process started", extra={"version": __version__})
+    fences.close_after_boot(directory, boot_id())
+    Notifier().ready("running")  # the engines start only now
     with process.signal_pipe((*_STOP_SIGNALS, signal.SIGHUP)) as signals:
         asyncio.run(serve(directory, signals))
         # A request to stop may arrive while the tasks end for a restart. From here on, one ends the process at once.

@@ -17,7 +17,7 @@ from discovery import feature_levels, limits, service_settings
 from discovery.access import token_lifecycle
 from discovery.command import AuditKind
 from discovery.model import Instance, KeyRecord, Policy, Port, Service, Token
-from discovery.reserved_keys import consul_names, core_keys, openings, own_keys
+from discovery.reserved_keys import consul_names, core_keys, openings, own_keys, project_keys
 from discovery.reserved_keys.agents import read_settings
 from discovery.traffic.health import hold_of
 
@@ -32,6 +32,7 @@ _DESCRIBED: Final = (
     consul_names.QUERIES,
     consul_names.NODE_CHECKS,
     openings.PREFIX,
+    project_keys.PREFIX,
 )
 _YEAR_9999_S: Final = 253_402_300_799
 
@@ -71,7 +72,7 @@ def _common_prefix(keys: Sequence[str]) -> str:
 
 
 def internal_key(key: str, old: KeyRecord | None, value: bytes | None, level: int) -> Entry | None:
-    """Describe the change of an internal key that holds a setting, an opening, an edge or a node's maintenance.
+    """Describe the change of an internal key that holds a setting, an opening, a project, an edge or a maintenance.
 
     Args:
         value: ``None`` if the key is deleted.
@@ -85,6 +86,8 @@ def internal_key(key: str, old: KeyRecord | None, value: bytes | None, level: in
         return _edge(key.removeprefix(core_keys.NODES), _edge_address(before), _edge_address(value))
     if key.startswith(consul_names.QUERIES):
         return Entry("setting", _action(before, value), key, "prepared query")
+    if key.startswith(project_keys.PREFIX):
+        return _project(key, before, value) if level >= feature_levels.ACTIVE_HOSTS else None
     if key.startswith(openings.PREFIX):
         opening = openings.of_key(key)
         if opening is None or level < feature_levels.PRIVATE_PROJECTS:
@@ -94,6 +97,17 @@ def internal_key(key: str, old: KeyRecord | None, value: bytes | None, level: in
         node = key.removeprefix(consul_names.NODE_CHECKS).removesuffix(_NODE_MAINTENANCE)
         return Entry("status", "resumed" if value is None else "maintenance", node, "all services of the node")
     return None
+
+
+def _project(key: str, before: bytes | None, after: bytes | None) -> Entry | None:
+    changes = _differences(_project_hosts(before), _project_hosts(after))
+    name = key.removeprefix(project_keys.PREFIX)
+    return Entry("setting", _action(before, after), name, f"project {changes}") if changes else None
+
+
+def _project_hosts(value: bytes | None) -> dict[str, str | None]:
+    project = None if value is None else project_keys.read(value)
+    return {"host": None if project is None else project.host or "shared"}
 
 
 class _Node(msgspec.Struct):

@@ -94,11 +94,12 @@ def register(ctx: ApplyContext, command: Register) -> Result:
 def _with_holds(ctx: ApplyContext, spec: Instance, holder: int, *, replaces_status: bool) -> tuple[Instance, Intent]:
     """Return a registered instance as it is served, and the intent that is left for it. Changes nothing."""
     intent = intents.find(ctx.tables, (spec.namespace, spec.service, spec.id))
-    if intent is NO_INTENT and not ctx.tables.keys.holds.hosts:
+    has_active_host = (spec.namespace, spec.service) in ctx.tables.catalog.active_hosts
+    if intent is NO_INTENT and not ctx.tables.keys.holds.hosts and not has_active_host:
         return spec, intent
     intent = intent.at(ctx.time_ms)
     intent = intents.after_registration(intent, spec, names_lease=bool(holder), replaces_status=replaces_status)
-    return ctx.tables.keys.holds.serve(spec, intent), intent
+    return ctx.tables.serve(spec, intent), intent
 
 
 def _with_marks(command: Register, spec: Instance, old: InstanceRecord, lease_id: int) -> Instance:
@@ -119,6 +120,8 @@ def event_detail(command: Register, old: InstanceRecord | None, spec: Instance) 
     if old is not None:
         has_other_holder = old.lease not in (0, command.holder, command.join)
         return "replaced by another holder" if has_other_holder else ""
+    if spec.is_inactive:
+        return "inactive, because another host is active"
     if spec.declared and spec.declared.status != spec.status:
         return f"status {spec.status}, set by an operator"
     return ""
@@ -511,6 +514,9 @@ def set_service(ctx: ApplyContext, command: SetService) -> Result:
     else:
         record = ServiceRecord(spec, old.create_revision, mod_revision=ctx.revision, version=old.version + 1)
     ctx.put_service(record)
+    if state is not None and spec.sole_host != ("" if old is None else old.spec.sole_host):
+        for id in sorted(state.instances):
+            ctx.serve_again(state.instances[id], f"the active host is {spec.sole_host or 'any'}")
     return ctx.written(created=old is None, service=record)
 
 

@@ -204,7 +204,7 @@ class ApplyContext:
             intent = intents.find(self.tables, names)
             if intent.unscoped:
                 intents.save(self, names, intent)
-            spec = self.tables.keys.holds.serve(spec, intent)
+            spec = self.tables.serve(spec, intent)
         updated = InstanceRecord(spec, record.lease, record.create_revision, self.revision, record.version + 1)
         self.put_instance(updated, kind, detail)
         if record.lease:
@@ -267,10 +267,14 @@ class ApplyContext:
         if has_ended_maintenance:
             self.tables.losses.keep_away(self.tables.keys.holds.hosts.keys())
         for record in intents.affected_by(self.tables, self._hold_keys):
-            own = self.own(record.spec)
-            intent = intents.find(self.tables, intents.names_of(own))
-            if self.tables.keys.holds.serve(own, intent) != record.spec:
-                self.update_instance(record, own, "updated", "the key of a hold was changed")
+            self.serve_again(record, "the key of a hold was changed")
+
+    def serve_again(self, record: InstanceRecord, detail: str) -> None:
+        """Update an instance if its holds or its service's active host now give it another state."""
+        own = self.own(record.spec)
+        intent = intents.find(self.tables, intents.names_of(own))
+        if self.tables.serve(own, intent) != record.spec:
+            self.update_instance(record, own, "updated", detail)
 
     def _replace_loss(self, spec: Instance, *, is_new: bool) -> bool:
         """Let a new instance replace a lost one, and return whether it did."""
@@ -286,7 +290,8 @@ class ApplyContext:
         else:
             is_own_report = detail.startswith(removals.COMMAND_FAILED)
         if is_own_report:  # its client drains it after the crash, so only an operator's hold counts
-            return bool(holds.withholding(spec) or self.tables.drains.get(intents.names_of(spec)))
+            is_held = holds.withholding(spec) or self.tables.drains.get(intents.names_of(spec))
+            return bool(is_held) or spec.is_inactive
         return bool(health.hold_of(spec.status))
 
     def _record_loss(

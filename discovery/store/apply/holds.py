@@ -148,7 +148,7 @@ def _update(ctx: ApplyContext, record: InstanceRecord, own: Instance, intent: In
     """Store an instance's own state and its intent, and serve what follows from them."""
     old = record.spec
     old_own = ctx.own(old)
-    new = ctx.tables.keys.holds.serve(own, intent)
+    new = ctx.tables.serve(own, intent)
     if not old.is_mirrored:
         # The record of this change of status would not show that a hold has ended.
         reveals_drain = old.status == "maintenance" and new.status == "draining"

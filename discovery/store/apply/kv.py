@@ -98,7 +98,9 @@ def _matching(ctx: ApplyContext, op: Delete | Get) -> Iterable[str]:
     limit = op.limit or None if isinstance(op, Delete) else None
     if ctx.level < feature_levels.OWN_KEYS:
         return islice(_with_own_keys(ctx, op), limit)
-    return islice(keys.deletable(op.key) if isinstance(op, Delete) else keys.listed(op.key), limit)
+    if isinstance(op, Delete):
+        return islice(keys.deletable(op.key, ctx.level), limit)
+    return keys.listed(op.key, level=ctx.level)
 
 
 def _with_own_keys(ctx: ApplyContext, op: Delete | Get) -> Iterable[str]:

@@ -294,6 +294,8 @@ def switch(ctx: ApplyContext, command: Switch) -> Result:
     _drop_marks(fresh, ctx.level)
     if ctx.level >= feature_levels.HOLDS:
         restored_holds.keep(tables, fresh, ctx.time_ms, ctx.wall_ms, kept_after)
+    if ctx.level >= feature_levels.ACTIVE_HOSTS:
+        restored_holds.keep_active_hosts(tables, fresh, kept_after)
     fresh.audit = audit.combine(fresh.audit, tables.audit)
     ctx.tables = fresh
     forced = ", forced" if command.force else ""

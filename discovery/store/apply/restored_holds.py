@@ -1,4 +1,4 @@
-"""Carry the holds of a running cluster into the backup that it restores, from feature level 14.
+"""Carry the holds, active hosts and projects of a running cluster into the backup that it restores.
 
 An operator may still be working on what they took out of service. Agents put back only the holds of running local
 instances, and not while they are down themselves.
@@ -9,8 +9,8 @@ from __future__ import annotations
 import msgspec
 from msgspec.structs import replace
 
-from discovery.model import KeyRecord
-from discovery.reserved_keys import core_keys
+from discovery.model import KeyRecord, Service, ServiceRecord
+from discovery.reserved_keys import core_keys, project_keys
 from discovery.store.apply import intents
 from discovery.store.tables.drains import InstanceKey
 from discovery.store.tables.state import Tables
@@ -49,6 +49,29 @@ def keep(old: Tables, fresh: Tables, time_ms: int, wall_ms: int, after: int) -> 
         _hold_instance(fresh, names, intents.find(fresh, names))
 
 
+def keep_active_hosts(old: Tables, fresh: Tables, after: int) -> None:
+    """Let the cluster's projects and active hosts replace those of the backup, which may name a former primary.
+
+    Args:
+        after: only those that have changed after this revision do so.
+    """
+    for key in old.keys.with_prefix(project_keys.PREFIX):
+        record = old.keys.records[key]
+        if record.mod_revision > after:
+            _put_key(fresh, key, record.value)
+
+    for (namespace, name), host in sorted(old.catalog.active_hosts.items()):
+        current = old.catalog.namespaces[namespace].services[name].record
+        if current is None or current.mod_revision <= after:
+            continue
+        state = fresh.catalog.find(namespace, name)
+        settings = Service(namespace, name) if state is None or state.record is None else state.record.spec
+        settings = replace(settings, active_host=host)
+        fresh.catalog.put_service(ServiceRecord(settings, fresh.revision, fresh.revision, version=1))
+        for id in [] if state is None else sorted(state.instances):
+            _hold_instance(fresh, (namespace, name, id), intents.find(fresh, (namespace, name, id)))
+
+
 def _combine(current: Intent, saved: Intent) -> Intent:
     """Return an intent with the holds of both. If both have a weight, that of the backup applies."""
     kinds = tuple(sorted({*current.holds, *saved.holds}))
@@ -61,7 +84,7 @@ def _hold_instance(fresh: Tables, names: InstanceKey, intent: Intent) -> None:
     """Store an intent in place of any drain from before level 14, and serve its instance if that is registered."""
     record = fresh.catalog.instance(*names)
     if record is not None:
-        spec = fresh.keys.holds.serve(intents.own(fresh, record.spec), intent)
+        spec = fresh.serve(intents.own(fresh, record.spec), intent)
         fresh.catalog.put_instance(replace(record, spec=spec, mod_revision=fresh.revision))
         if record.lease:
             fresh.leases.attach(record.lease, spec)
@@ -73,8 +96,12 @@ def _hold_instance(fresh: Tables, names: InstanceKey, intent: Intent) -> None:
 def _put(fresh: Tables, names: tuple[str, ...], intent: Intent) -> str:
     """Store the intent for a host or an instance, and return its key."""
     key = core_keys.key(core_keys.HOLDS, *names)
+    _put_key(fresh, key, msgspec.json.encode(intent))
+    return key
+
+
+def _put_key(fresh: Tables, key: str, value: bytes) -> None:
     stored = fresh.keys.records.get(key)
     if stored is not None and stored.lease:  # an operator can write this key like any other
         fresh.leases.detach(stored.lease, key)
-    fresh.keys.put(key, KeyRecord(msgspec.json.encode(intent), 0, fresh.revision, fresh.revision, 1))
-    return key
+    fresh.keys.put(key, KeyRecord(value, 0, fresh.revision, fresh.revision, 1))

@@ -117,12 +117,14 @@ class Catalog:
         by_term: the instances by address, by certain metadata, and by the host names that ``hosted`` lacks.
         configured: the namespace and name of the services that have settings, as an ordered set.
         with_callers: those of them that have ``allow_from``.
+        active_hosts: the ``active_host`` of those that have one.
         aliases: the service of each alias. It is derived from the settings, so snapshots do not contain it.
         mirrors: for each namespace that is mirrored, its mirror namespaces by site, in sorted order.
         mirrored_nodes: for each node in the source of a sync, its instances in Consul's namespace by service and ID.
     """
 
     __slots__ = (
+        "active_hosts",
         "aliases",
         "by_term",
         "bytes",
@@ -150,6 +152,7 @@ class Catalog:
         self.impaired: set[Names] = set()
         self.by_term = InstanceIndex()
         self.configured: dict[tuple[str, str], None] = {}
+        self.active_hosts: dict[tuple[str, str], str] = {}
         self.with_callers: set[tuple[str, str]] = set()
         self.aliases = AliasIndex()
         self.mirrors: dict[str, dict[str, NamespaceState]] = {}
@@ -314,11 +317,14 @@ class Catalog:
         self.configured[owner] = None
         if spec.allow_from:
             self.with_callers.add(owner)
+        if spec.active_host is not None:
+            self.active_hosts[owner] = spec.active_host
         for alias in spec.aliases:
             self.aliases.add(alias, owner)
 
     def _unindex_settings(self, state: ServiceState) -> None:
         self.with_callers.discard((state.namespace, state.name))
+        self.active_hosts.pop((state.namespace, state.name), None)
         for alias in () if state.record is None else state.record.spec.aliases:
             self.aliases.remove(alias, (state.namespace, state.name))
 

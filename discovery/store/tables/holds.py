@@ -65,9 +65,3 @@ class Holds:
         # An instance that names no host may have the address of any.
         hosts = self.hosts.keys() & {spec.agent.lower()} if spec.agent else self.hosts
         return [host for host in hosts if holds.is_on_host(spec, host, self.hosts[host].address)]
-
-    def serve(self, spec: Instance, intent: Intent) -> Instance:
-        """Return an instance as it is served under its intent and that of its host."""
-        if self.hosts_over(spec):
-            intent = intent.adding("host_maintenance")
-        return holds.served(spec, intent)

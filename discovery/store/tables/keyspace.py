@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterable, Iterator
 from copy import copy
 from typing import Final
 
+from discovery.feature_levels import LEVEL
 from discovery.model import Change, KeyRecord
 from discovery.reserved_keys import consul_names, core_keys, own_keys, sync_keys
 from discovery.store.tables import agent_records
@@ -147,13 +148,13 @@ class Keyspace:
         """Yield the existing keys that start with ``prefix`` and sort after ``after``, in order."""
         return (key for key in self._sorted.names(prefix, after) if key in self.records)
 
-    def listed(self, prefix: str, after: str | None = None) -> Iterator[str]:
+    def listed(self, prefix: str, after: str | None = None, level: int = LEVEL) -> Iterator[str]:
         """Yield the keys of :meth:`with_prefix` that a client's list shows."""
-        return self._without(own_keys.hidden_from(prefix), prefix, after)
+        return self._without(own_keys.hidden_from(prefix, level), prefix, after)
 
-    def deletable(self, prefix: str) -> Iterator[str]:
+    def deletable(self, prefix: str, level: int = LEVEL) -> Iterator[str]:
         """Yield the keys that a delete of a prefix removes."""
-        return self.without_agent_records(self._without(own_keys.spared_by(prefix), prefix, None))
+        return self.without_agent_records(self._without(own_keys.spared_by(prefix, level), prefix, None))
 
     def without_agent_records(self, keys: Iterable[str]) -> Iterator[str]:
         """Yield some existing keys, except for the records of agents and the cluster settings."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 
 from discovery import limits
-from discovery.model import ChangeSet, Token
+from discovery.model import REPLICATED, ChangeSet, Instance, Token
 from discovery.store.tables.arrivals import Arrivals
 from discovery.store.tables.audit import AuditTrail
 from discovery.store.tables.brakes import Brakes
@@ -20,6 +20,8 @@ from discovery.store.tables.leases import Leases
 from discovery.store.tables.ledger import Ledger
 from discovery.store.tables.losses import Losses
 from discovery.store.tables.mark_log import MarkLog
+from discovery.traffic import holds
+from discovery.traffic.holds import Intent
 
 Revocation = tuple[str, int]
 """The name and ``created_ms`` of a token. They stay the same in a rotation, but not if the name is used again."""
@@ -122,6 +124,13 @@ class Tables:
         self.staged: StagedRestore | None = None
         self.tokens: dict[str, Token] = {}
         self.revocations: deque[Revocation] = deque(maxlen=limits.REVOCATIONS_MAX)
+
+    def serve(self, spec: Instance, intent: Intent) -> Instance:
+        """Return an instance as it is served under its intent, that of its host, and its service's active host."""
+        if self.keys.holds.hosts_over(spec):
+            intent = intent.adding("host_maintenance")
+        active_host = self.catalog.active_hosts.get((spec.namespace, spec.service), REPLICATED)
+        return holds.served(spec, intent, is_inactive=active_host not in (REPLICATED, spec.agent.lower()))
 
     def commit(self, change_set: ChangeSet) -> None:
         """Advance to the revision of ``change_set``, whose changes have been made, and append it to the change log."""

@@ -11,6 +11,7 @@ from discovery import command as c
 from discovery import feature_levels, limits
 from discovery.access import host_tokens, token_lifecycle
 from discovery.model import (
+    REPLICATED,
     STATUSES,
     Check,
     Checks,
@@ -292,6 +293,10 @@ class Recorder:
             settings = replace(settings, type="virtual", virtual_ips=("10.0.0.9",))
         return c.SetService(settings, clears_service_address=self.pick(False, True))
 
+    def active_host_command(self):
+        settings = Service(*self.pick(*SERVICES), active_host=self.pick(None, REPLICATED, *AGENTS))
+        return c.SetService(settings, clears_active_host=self.pick(False, True))
+
     def hold_command(self):
         pick = self.pick
         specs = [record.spec for record in self.store.all_instances()]
@@ -329,6 +334,8 @@ class Recorder:
         return self.pick(*[c.Put(key, b"1")] * 4, c.Delete(prefix, True), c.Txn((), (c.Get(prefix, True),), ()))
 
     def command(self):
+        if self.level >= feature_levels.ACTIVE_HOSTS and self.random.random() < 0.04:
+            return self.active_host_command()
         if self.level >= feature_levels.SERVICE_ADDRESSES and self.random.random() < 0.04:
             return self.address_command()
         if self.level >= feature_levels.OWN_KEYS and self.random.random() < 0.15:

@@ -111,6 +111,7 @@ SMALL_READS: Final = [
     "/api/v1/issuers",
     "/api/v1/outages",
     "/api/v1/overlay",
+    "/api/v1/projects",
     "/api/v1/quotas",
     "/api/v1/settings",
     "/api/v1/syncs",

@@ -120,6 +120,7 @@ class Host(Systemd):
         system: the lowest layers, such as ``PLAIN``. They may also change before the first boot.
         mounts: directories of the machine, by their path on the host. They are mounted at each boot.
         environment: further variables for the commands that a test runs on the host.
+        first: the first host of its network, which is usually a node.
     """
 
     def __init__(self, network: Hosts, number: int, name: str, folder: Path, layers: Sequence[str]) -> None:
@@ -130,6 +131,7 @@ class Host(Systemd):
         self.mounts = {"/share": folder / "share", "/wheels": LAYERS / "wheels"}
         self.mounts |= {f"/var/lib/{data}": self.folder / "data" / data for data in _DATA}
         self.environment: dict[str, str] = {}
+        self.first = self
         self._cgroup = _cgroup2() / network.names[number]
         self._pid = 0
         self._write_disk()
@@ -386,6 +388,7 @@ def debian_hosts(
         stack.callback(shutil.rmtree, folder / "share", ignore_errors=True)
         created = [Host(network, number, name, folder, layers_of[name]) for number, name in enumerate(names)]
         for host in created:
+            host.first = created[0]
             stack.callback(shutil.rmtree, host.folder)
             stack.callback(host.crash)
         if boot:

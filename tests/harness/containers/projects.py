@@ -5,10 +5,13 @@ from __future__ import annotations
 import contextlib
 import json
 import shlex
+import tomllib
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
+from discovery.containers.model.compose import dns_name
+from discovery.naming.environments import namespace_in
 from discovery.traffic.reach import CLUSTER_ADDRESS
 from harness.cluster.container_site import TIMEOUT_S
 from harness.cluster.debian_hosts import Host
@@ -18,6 +21,8 @@ from harness.waiting import eventually
 
 PORT: Final = 8000
 """A port that no image exposes."""
+REPLICAS: Final = {"discovery.replicated": "true"}
+"""The labels of a service that gets calls on several hosts."""
 REFUSED: Final = f"{ERROR}Connection refused"
 CALLS: Final = 20  # two replicas miss each other once in 500,000 rounds, and the round is then repeated
 
@@ -64,14 +69,29 @@ class Project:
     Args:
         services: each gets the variable ``IDENTITY``.
         directory: that of the file below /srv, if it is not the project's name.
+        share: whether the first command on a host is ``discovery project share``.
+        replicate: whether :meth:`up` declares replicas before it starts a service on a second host.
         keys: further top-level keys of the file.
     """
 
-    def __init__(self, name: str, services: Mapping[str, Mapping[str, Any]], directory: str = "", **keys: Any) -> None:
+    def __init__(
+        self,
+        name: str,
+        services: Mapping[str, Mapping[str, Any]],
+        directory: str = "",
+        *,
+        share: bool = True,
+        replicate: bool = True,
+        **keys: Any,
+    ) -> None:
         self.name = name
+        self._share = share
+        self._replicate = share and replicate
+        self._first_hosts: dict[tuple[str, str], Host] = {}
         self._directory = f"/srv/{directory or name}"
         self._file: dict[str, Any] = {"name": name, "services": {}, **keys}
         self._hosts: set[Host] = set()
+        self.variables: dict[Host, str] = {}  # further ones for Compose, as the shell assigns them
         for service, definition in services.items():
             identity = {"IDENTITY": f"{service}.{name}@${{HOST}}${{VERSION}}"}
             environment = {**definition.get("environment", {}), **identity}
@@ -82,11 +102,23 @@ class Project:
         if host not in self._hosts:
             host.write(f"{self._directory}/compose.yaml", json.dumps(self._file, indent=2))
             self._hosts.add(host)
-        return host.output(f"cd {self._directory}; HOST={host.name} VERSION={version} docker compose {arguments}")
+            if self._share:
+                host.first.output(f"discovery project share {self._namespace(host)} --yes")
+        variables = f"HOST={host.name} VERSION={version} {self.variables.get(host, '')}"
+        return host.output(f"cd {self._directory}; {variables} docker compose {arguments}")
 
     def up(self, host: Host, *services: str, version: str = "") -> None:
         """Start or redeploy some services on a host, or all of them."""
+        if self._replicate:
+            namespace = self._namespace(host)
+            for service in services or self._file["services"]:
+                if self._first_hosts.setdefault((namespace, service), host) is not host:
+                    host.first.output(f"discovery service set {namespace}/{dns_name(service)} --replicated")
         self.compose(host, f"up -d --no-deps {' '.join(services)}", version)
+
+    def _namespace(self, host: Host) -> str:
+        settings = tomllib.loads(host.output("cat /etc/discovery/discovery.toml"))
+        return namespace_in(settings.get("containers", {}).get("environment", ""), dns_name(self.name))
 
     def container(self, host: Host, service: str) -> Container:
         """Return the running container of a service."""

@@ -31,7 +31,7 @@ REDIS: Final = "redis"
 POSTGRES: Final = "postgres"
 """Debian's PostgreSQL on its exposed port 5432. It trusts callers from ``$TRUSTED``, or else all.
 
-Its data is in /data, and its ``cluster_name`` is ``$IDENTITY``.
+Its data is in /data, and its ``cluster_name`` is ``$IDENTITY``. With ``$PRIMARY``, it starts as a standby of that.
 """
 APP: Final = "app"
 """Debian's psql and redis-cli. It exposes no port."""
@@ -68,18 +68,22 @@ _ADD_APP: Final = (
     "add /usr/bin/redis-cli; add /usr/lib/postgresql/*/bin/psql; ln -s /usr/lib/postgresql/*/bin/psql bin/"
 )
 _ADD_POSTGRES: Final = """
-for program in initdb postgres; do
+for program in initdb postgres pg_basebackup psql; do
     add /usr/lib/postgresql/*/bin/$program
     ln -s /usr/lib/postgresql/*/bin/$program bin/
 done
 cp -a --parents /usr/lib/postgresql/*/lib/plpgsql.so /usr/lib/postgresql/*/lib/dict_snowball.so .
+add /usr/lib/postgresql/*/lib/libpqwalreceiver.so
 cp -a --parents /usr/share/postgresql /usr/share/zoneinfo .
 install -d -o postgres -m 700 data
 """
 _RUN_POSTGRES: Final = """su -s /bin/sh postgres -c '
+[ -z "$PRIMARY" ] || until [ -e /data/PG_VERSION ]; do pg_basebackup -h "$PRIMARY" -D /data -R -c fast || sleep 1; done
 [ -e /data/PG_VERSION ] || initdb --no-sync --auth trust /data
 echo "host all all ${TRUSTED:-all} trust" >/data/pg_hba.conf
-exec postgres -D /data -h 0.0.0.0 -k /tmp -c fsync=off -c "cluster_name=$IDENTITY"'"""
+echo "host replication all all trust" >>/data/pg_hba.conf
+exec postgres -D /data -h 0.0.0.0 -k /tmp -c fsync=off -c track_commit_timestamp=on \\
+    -c "cluster_name=$IDENTITY"'"""
 _ADD_STEADY: Final = "cp /tmp/steady bin/"
 _ADD_CALLERS: Final = f"""
 {_ADD_NGINX}

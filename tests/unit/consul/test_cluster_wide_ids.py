@@ -13,7 +13,7 @@ from discovery.reserved_keys.agents import (
     AgentInfo,
     Caller,
     ClusterSettings,
-    has_chosen_edge_keys,
+    stored_flags,
     stored_settings,
 )
 from harness.api.cluster_wide_ids import store_node_check, store_service
@@ -140,7 +140,7 @@ async def test_leader_stores_agent_ids_for_members_that_are_not_upgraded_yet(reg
     registry.apply(Put(SETTINGS_KEY, ClusterSettings("cluster", consul_zone=True).encode(edge_keys_chosen=is_chosen)))
     await SettingDefaults(registry).work()
     assert stored_settings(registry.store.key) == ClusterSettings("agent", consul_zone=True)
-    assert has_chosen_edge_keys(registry.store.key) == is_chosen
+    assert stored_flags(registry.store.key)["edge_keys_chosen"] == is_chosen
     revision = registry.store.revision
     await SettingDefaults(registry).work()
     assert registry.store.revision == revision

@@ -61,11 +61,11 @@ async def test_second_caller_of_an_opening_is_not_dropped_silently(site):
     assert "one project" in (await site.text("overlay", "open", "shop", "--to", "a", "--to", "b", code=2)).stderr
 
 
-def member(name, on, project="shop", *, networks=("net",), environment="", **access):
+def member(name, on, project="shop", *, networks=("net",), environment="", declared_ports=(), **access):
     """Describe the instance of a private container on the host with the number ``on``."""
     private = PrivateContainer(name, CallerGroup(project, networks), **access)
     meta = private.to_meta() | {reach.CONTAINER_ID: "c", reach.CLUSTER_ADDRESS: f"10.210.{on}.2"}
-    meta |= {reach.CLUSTER_PORTS: ",".join(private.declared_ports), reach.ENVIRONMENT: environment}
+    meta |= {reach.CLUSTER_PORTS: ",".join(declared_ports), reach.ENVIRONMENT: environment}
     pairs = tuple(sorted((key, value) for key, value in meta.items() if value))
     namespace = namespace_in(environment, project)
     return Instance(namespace, name, f"{name}-{on}", ("172.17.0.2",), meta=pairs, host=f"h{on}")
@@ -104,7 +104,7 @@ CALLERS = [
         ("postgres", "api.shop", "share a network"),
         ("web.shop", "app.blog", "only 80/tcp"),
         ("http://web.shop:9090/metrics", "caddy.proxy", "discovery.open_to"),
-        ("db.shop:5432", "h2", "only 5432/tcp"),
+        ("web.shop:80", "h2", "only 80/tcp"),
         ("db.shop:1", "h1", "every port"),
     ],
 )
@@ -120,7 +120,7 @@ async def test_allowed_call_is_explained(site, name, caller, reason):
         ("db.shop", "app.blog", "private", "discovery overlay open db.shop --to blog"),
         ("web.shop:9090", "app.blog", "private", "discovery.port"),
         ("db.shop", "front.shop", "other_network", "networks (net)"),
-        ("db.shop:1", "h2", "undeclared_port", "expose"),
+        ("db.shop:5432", "h2", "private", "discovery.port"),
         ("web", "front.shop", "bare_name", "web.shop"),
         ("db", "pod.shop", "bare_name", "db.shop"),
         ("vault.shop", "api.shop", "internal_network", "one host"),
@@ -171,7 +171,7 @@ async def test_private_service_gets_one_note_and_no_advice_about_ports(site):
 
     [note] = [each for each in (await site.explain("web.shop"))["findings"] if each["code"] == "private_project"]
 
-    assert "outside it reach only 80/tcp, and processes on other hosts reach only 80/tcp, 9090/tcp" in note["message"]
+    assert "other hosts, and containers outside it, reach only 80/tcp." in note["message"]
     assert "Every port is open to proxy" in note["message"]
     assert "no_cluster_ports" not in codes(await site.explain("worker.shop"))
     assert await site.status() == before
@@ -219,25 +219,6 @@ async def test_command_that_finds_nothing_names_the_namespace_of_an_environment(
     await site.add(STAGING, *STAGED_DBS)
 
     assert "staging--shop" in (await site.text(*command.split(), code=None)).stderr
-
-
-@pytest.mark.parametrize(
-    ("second_host", "running", "is_reported"),
-    [
-        (adopted(2, service("db", has_volume=True)), [member("db", 2)], True),
-        (adopted(2, service("db", has_volume=True)), [], False),
-        (adopted(2, service("db")), [member("db", 2)], False),
-        (adopted(2, service("db", has_volume=True), environment="staging"), STAGED_DBS[1:], False),
-    ],
-    ids=["two databases", "stopped leftover", "no volume", "other environment"],
-)
-async def test_volumes_on_several_hosts_are_advice(site, second_host, running, is_reported):
-    await site.add([second_host, adopted(1, service("db", has_volume=True))], DB, *running)
-
-    kinds = [each["kind"] for each in await site.status() if "shop/db (h1, h2)" in each["what"]]
-
-    assert kinds == (["advice"] if is_reported else [])
-    assert ("scattered_volumes" in codes(await site.explain("db.shop"))) == is_reported
 
 
 @pytest.mark.parametrize(("port", "is_refused"), [("sql", True), ("mesh-sql", False)])

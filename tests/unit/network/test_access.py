@@ -56,7 +56,6 @@ def test_only_published_and_labeled_ports_are_shared():
     labeled = target_of(inspected(port="9100"), OPTIONS, BRIDGES)
 
     assert plain.private.shared_ports == ("80/tcp",)
-    assert plain.private.declared_ports == ("80/tcp", "82/tcp")
     assert labeled.private.shared_ports == ("80/tcp", "9100/tcp")
     assert set(labeled.ports) == {(80, "tcp"), (9100, "tcp")}
 
@@ -69,7 +68,7 @@ def test_metadata_describes_the_container():
     private = target_of(inspected(("back", "a,b"), open_to="Proxy, *"), OPTIONS, BRIDGES).private
 
     assert private.open_to == ("*", "proxy")
-    assert projects.from_meta(private.to_meta(), private.declared_ports) == private
+    assert projects.from_meta(private.to_meta()) == private
 
 
 def test_calls_arrive_on_the_network_of_the_default_route():
@@ -99,7 +98,7 @@ def test_peer_speaks_only_for_group_addresses_in_its_own_block():
 
     planned = access.plan_access(OWN, [peer], [target_of(inspected(), OPTIONS, BRIDGES)], {}, ())
 
-    assert planned.remote == {"10.210.2.7": {"172.17.0.2"}, "10.210.2.1": set()}
+    assert planned.remote == {"10.210.2.7": {"172.17.0.2"}, "10.210.2.1": set(), "10.210.2.255": set()}
 
 
 def test_host_without_private_containers_lists_no_remote_group():

@@ -69,7 +69,9 @@ def programs(monkeypatch):
     monkeypatch.setattr(routing, "observe", lambda: programs.state)
     monkeypatch.setattr(nftables, "counters", lambda: programs.counters)
     monkeypatch.setattr(nftables, "delete_service_table", lambda: None)
-    monkeypatch.setattr(conntrack, "forget_stale_flows", lambda plan, reached: programs.run(FORGET_FLOWS, reached))
+    monkeypatch.setattr(
+        conntrack, "forget_stale_flows", lambda plan, reached, moved=(): programs.run(FORGET_FLOWS, reached)
+    )
     monkeypatch.setattr(nftables, "contents", lambda: programs.contents)
     monkeypatch.setattr(nftables, "generation", lambda: programs.generation)
     monkeypatch.setattr(nftables, "has_guard", lambda: bool(programs.contents))

@@ -20,7 +20,7 @@ from discovery.containers.tracker import main as tracker
 from discovery.network.kernel import changes, probes
 from discovery.network.model import ledger
 from discovery.network.model.host import HostState, Link
-from discovery.network.process import engines, main
+from discovery.network.process import engines, fences, main
 from discovery.reserved_keys.overlay_blocks import OverlayHost, OverlayHosts
 from discovery.system.state_file import StateFile
 from harness.containers.samples import ID, inspection
@@ -90,6 +90,9 @@ class FakeKernel:
         if self.new_drops:
             self.dropped_calls += self.new_drops.pop()
         return self.needs_repair
+
+    def set_fence(self, fence):
+        self.fence = fence
 
     def table_conditions(self):
         return ()
@@ -187,6 +190,7 @@ async def host(tmp_path, monkeypatch):
 
     host = Host(tmp_path)
     monkeypatch.setattr(main, "control", host.kernel)
+    monkeypatch.setattr(fences, "control", host.kernel)
     monkeypatch.setattr(main, "time", SimpleNamespace(monotonic=lambda: host.now, time=lambda: host.now))
     monkeypatch.setattr(probes, "responds", responds)
     monkeypatch.setattr(changes, "followers", host.kernel.followers)
@@ -516,7 +520,7 @@ async def test_process_leaves_the_tunnel_when_it_stops_or_restarts(host, event):
         (signal.SIGTERM, signal.SIGHUP, False),
     ],
 )
-def test_request_to_stop_wins_over_a_restart(monkeypatch, first, while_ending, starts_again):
+def test_request_to_stop_wins_over_a_restart(tmp_path, monkeypatch, first, while_ending, starts_again):
     async def serve(directory, stop, make_network):
         if first != "edit":
             signal.raise_signal(first)
@@ -526,7 +530,7 @@ def test_request_to_stop_wins_over_a_restart(monkeypatch, first, while_ending, s
 
     monkeypatch.setattr(tracker, "serve", serve)
 
-    assert main.run(None) == starts_again
+    assert main.run(tmp_path) == starts_again
 
 
 def want_service(host, version, address, **fields):

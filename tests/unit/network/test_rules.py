@@ -45,7 +45,6 @@ def test_tables_have_the_peers_and_the_open_ports():
         "translations": ["10.210.1.2 . 172.17.0.2"],
         "ports": ["10.210.1.2 . tcp . 80"],
         "shared_ports": ["172.17.0.2 . tcp . 80"],
-        "remote_callers": ["10.210.2.255 : goto from_host"],
         "neighbors": ['"br0" . 10.210.1.2'],
         "by_bridge": ['"br0" . 10.210.1.2 : 172.17.0.2'],
         "by_address": ["10.210.1.2 : 172.17.0.2"],

@@ -23,7 +23,11 @@ SOURCES = {
     ("metric",): interfaces.metrics,
 }
 LAST = list(RELEASES)[-1]
-REMOVED = {"command discovery agent", "command discovery overlay add: --no-container-network"}
+REMOVED = {
+    "response GET /api/v1/agents: agents.network.container_services.has_volume",
+    "command discovery agent",
+    "command discovery overlay add: --no-container-network",
+}
 """What this version has removed since then. The changelog gives the upgrade step for each."""
 members = cache(interfaces.members)
 

@@ -32,6 +32,7 @@ DEFAULTS = {
     "aliases": [],
     "allow_from": [],
     "service_address": None,
+    "active_host": None,
     "instances": 0,
     "ready": 0,
     "braked": 0,

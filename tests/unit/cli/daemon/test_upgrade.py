@@ -33,7 +33,9 @@ def supervisor(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
 
 
 def report_losses(monkeypatch, losses):
-    monkeypatch.setattr("discovery.cli.daemon.upgrade.Baseline", lambda *_: SimpleNamespace(losses=lambda: losses))
+    monkeypatch.setattr(
+        "discovery.cli.daemon.upgrade.Baseline", lambda *_: SimpleNamespace(losses=lambda: losses, closing_ports=[])
+    )
 
 
 def upgrade(*more: str) -> Any:

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import pytest
 from msgspec.structs import replace
 
 from discovery import limits
 from discovery.containers.model import address
-from discovery.containers.model.container import Container, EngineNetwork, Network, parse_inspection
+from discovery.containers.model.container import Container, EngineNetwork, Network
 from discovery.containers.model.desired import Options, desired_state
 from discovery.containers.model.host_names import EngineProjects, HostNames, merged
 from discovery.containers.model.private_projects import query_sources, services_of
@@ -101,7 +100,7 @@ def test_member_on_the_default_network_calls_as_its_project():
 def test_one_off_container_has_no_name_but_calls_as_its_project():
     one_off = container(labels={f"{COMPOSE}oneoff": "True"})
 
-    assert list(services_of(one_off, PRIVATE)) == []
+    assert list(services_of(one_off, PRIVATE)) == [ContainerService("shop", "", is_apart=True)]
     assert query_sources([one_off], NETWORKS, is_podman=False)["172.18.0.2"] == CallerGroup("shop", ("shop_default",))
 
 
@@ -136,22 +135,6 @@ def test_query_from_a_host_with_podman_has_no_known_project():
 
     assert projects.callers(["podman", "docker"]) == {FROM_HOST: UNKNOWN_PROJECT}
     assert projects.callers(["docker"]) == {FROM_HOST: NO_PROJECT}
-
-
-@pytest.mark.parametrize(
-    ("mount", "has_volume"),
-    [
-        ({"Type": "volume", "Destination": "/data", "RW": True}, True),
-        ({"Type": "volume", "Destination": "/data", "RW": False}, False),
-        ({"Type": "bind", "Destination": "/var/lib/postgresql/data", "RW": True}, True),
-        ({"Type": "bind", "Destination": "/etc/nginx/nginx.conf", "RW": True}, False),
-        ("malformed", False),
-    ],
-)
-def test_only_mounts_for_data_count_as_volumes(mount, has_volume):
-    response = {"Id": "a", "Mounts": [mount], "Config": {"Volumes": {"/var/lib/postgresql/data": {}}}}
-
-    assert parse_inspection("engine", response).has_volume == has_volume
 
 
 def test_network_without_calls_between_containers_gives_no_names():

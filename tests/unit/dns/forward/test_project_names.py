@@ -7,6 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from discovery.dns.forward.project_names import WAIT_AGAIN_S, WAIT_S_MAX
+from discovery.traffic import reach
 from discovery.traffic.container_names import NO_PROJECT, UNKNOWN_PROJECT
 from discovery.traffic.hosts import FROM_HOST, Host, HostNetwork
 from discovery.traffic.projects import CallerGroup, ContainerService
@@ -80,6 +81,31 @@ def test_bare_name_does_not_exist_on_another_network(server):
 
     assert server.ask("db", SHOP) == "NXDOMAIN"
     assert server.ask("db.shop", SHOP) == SHOP_DB
+
+
+@pytest.mark.parametrize("name", ["db", "postgres", "db.shop", "postgres.shop", "db.dns.discovery", "db.example.net"])
+def test_project_that_is_apart_gets_no_name_of_its_namesake(server, name):
+    set_own(server, ContainerService("shop", "web", is_apart=True))
+
+    assert server.ask(name, SHOP) != SHOP_DB
+    assert server.ask("db.default", SHOP) == DEFAULT_DB
+    assert server.ask("db.shop", BLOG) == SHOP_DB
+
+
+@pytest.mark.parametrize(
+    ("fields", "is_given"),
+    [
+        ({"host": "n2"}, False),
+        ({"host": "n2", "meta": (reach.EVERY_ENVIRONMENT,)}, True),
+        ({"host": "n1"}, True),
+        ({}, True),
+    ],
+)
+def test_program_serves_only_the_environment_of_its_host(server, fields, is_given):
+    set_own(server, WEB, environment="staging")
+    server.zone.put_instance(instance("mail", "a", "10.1.1.7", **fields))
+
+    assert (server.ask("mail.default", SHOP) == "10.1.1.7") == is_given
 
 
 def test_name_that_the_callers_host_has_stays_there(server):

@@ -1,0 +1,251 @@
+"""Handlers that list the Compose projects, share and release them, and give a host its roles in them."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Final, Literal
+
+import msgspec
+from aiohttp import web
+
+from discovery import feature_levels, limits
+from discovery.api.request.context import ALREADY_VISIBLE, JSON, Call
+from discovery.api.request.pagination import in_slices
+from discovery.api.request.token_access import require_agent
+from discovery.api.schema import codec, requests
+from discovery.api.schema.types import FLAG, NAME_SCHEMA, TEXT, Body, Field, Kind, list_of, map_of
+from discovery.errors import Conflict, NotApplied, NotFound, PreconditionFailed
+from discovery.model import REPLICATED, STATUSES, Instance, is_name
+from discovery.registry.projects import Copies, Plan, Projects, services_in
+from discovery.traffic import holds
+from discovery.traffic.projects import ContainerService
+from discovery.traffic.roles import Project, RoleRequest, Roles
+
+ATTEMPTS_MAX: Final = 8
+
+
+class CopyView(msgspec.Struct):
+    """What one host has of a service.
+
+    Args:
+        host: empty for instances that name none.
+        role: a ``standby`` is inactive, and has a priority above 0. What is ``apart`` is not registered.
+        status: the best own status of its instances; null if none is registered.
+    """
+
+    host: str
+    role: Literal["active", "standby", "inactive", "apart"]
+    status: str | None
+
+
+class ServiceHosts(msgspec.Struct):
+    """A service of a project, or another one that has an active host.
+
+    Args:
+        is_unconfirmed: it ran on several hosts before the upgrade, and nobody has said yet that those are replicas.
+    """
+
+    namespace: str
+    name: str
+    active_host: str | None
+    is_unconfirmed: bool
+    copies: list[CopyView]
+
+
+class ProjectView(msgspec.Struct):
+    """A Compose project.
+
+    Args:
+        name: its namespace.
+        host: the host that it belongs to; null if it is shared, or no host has it yet.
+        hosts: those that have containers of that name.
+    """
+
+    name: str
+    is_shared: bool
+    host: str | None
+    hosts: list[str]
+
+
+class ProjectList(msgspec.Struct):
+    """The projects and their services, in name order."""
+
+    projects: list[ProjectView]
+    services: list[ServiceHosts]
+
+
+def _projects(call: Call) -> Projects:
+    return Projects(call.store, call.app.agents)
+
+
+# The list
+
+
+async def list_all(call: Call) -> web.StreamResponse:
+    """List the Compose projects, and the hosts of their services and of all others that have an active host."""
+    state = _projects(call)
+    revision = call.store.revision
+    records = state.records()
+    copies = state.copies()
+    projects = []
+    for name in sorted(records.keys() | copies.keys()):
+        if call.access.allows_any_in("read", name):
+            projects.append(_project_view(name, records.get(name), copies.get(name, {}), state.is_enforced))
+
+    names = {(namespace, name) for namespace in copies for name in services_in(copies[namespace])}
+    names.update(each for each, host in call.store.active_hosts.items() if host != REPLICATED)
+    services = [
+        _service_view(call, namespace, name, records.get(namespace), copies.get(namespace, {}).get(name, {}))
+        async for namespace, name in in_slices(sorted(names))
+        if call.can_read(namespace, name)
+    ]
+    return call.read_response(ProjectList(projects, services), revision, revision)
+
+
+def _project_view(name: str, project: Project | None, copies: Copies, is_enforced: bool) -> ProjectView:
+    hosts = sorted({host for each in copies.values() for host in each})
+    if project is None:
+        return ProjectView(name, is_shared=not is_enforced, host=None, hosts=hosts)
+    return ProjectView(name, is_shared=not project.host, host=project.host or None, hosts=hosts)
+
+
+def _service_view(
+    call: Call, namespace: str, name: str, project: Project | None, copies: Mapping[str, ContainerService]
+) -> ServiceHosts:
+    active_host = call.store.active_hosts.get((namespace, name))
+    by_host: dict[str, list[Instance]] = {host: [] for host in copies}
+    for record in call.store.instances(namespace, name).values():
+        by_host.setdefault(record.spec.agent.lower(), []).append(holds.own(record.spec))
+
+    views = []
+    for host, specs in sorted(by_host.items()):
+        view = CopyView(host, "inactive", min((spec.status for spec in specs), key=STATUSES.index, default=None))
+        if host in copies and copies[host].is_apart:
+            view.role = "apart"
+        elif active_host in (None, REPLICATED, host):
+            view.role = "active"
+        elif specs and all(spec.priority > 0 for spec in specs):
+            view.role = "standby"
+        views.append(view)
+    is_unconfirmed = active_host is None and project is not None and name in project.unconfirmed
+    return ServiceHosts(namespace, name, active_host, is_unconfirmed, views)
+
+
+# Changes
+
+
+async def share(call: Call) -> web.StreamResponse:
+    """Let a project span hosts. 409 while a service is on several hosts without replicas or an active host."""
+    name = _project_in_path(call)
+    fields = SHARE.read(call.body)
+    chosen = {_name("active_hosts", service): host for service, host in fields.get("active_hosts", {}).items()}
+
+    def plan(projects: Projects) -> Plan:
+        _require_upgrade(projects, f"share {name}")
+        return projects.share(name, chosen, fields.get("default_host", ""))
+
+    await _apply(call, plan)
+    return call.responses.build(204, None, JSON, ALREADY_VISIBLE)
+
+
+async def release(call: Call) -> web.StreamResponse:
+    """End the sharing of a project, and its bond to a host. 409 if several have it, unless the query names one."""
+    name = _project_in_path(call)
+    host = codec.ascii_lower(call.option("host") or "")
+
+    def plan(projects: Projects) -> Plan:
+        _require_upgrade(projects, f"release {name}")
+        return projects.release(name, host)
+
+    await call.registry.barrier()
+    if _projects(call).find(name) is None:
+        raise NotFound(f"no host has the project {name}, and it is not shared; see `discovery project list`")
+    await _apply(call, plan)
+    return call.responses.build(204, None, JSON, ALREADY_VISIBLE)
+
+
+async def request_roles(call: Call) -> web.StreamResponse:
+    """Give an agent the projects and services that no other host has, and return its current roles."""
+    host = requests.label("name", call.parameters["name"])
+    require_agent(call, host)
+    fields = ROLES.read(call.body)
+
+    def may_register(namespace: str) -> bool:
+        return call.access.registers_containers(namespace) or call.access.allows_any_in("register", namespace)
+
+    if saved := fields.get("saved"):
+        await _apply(call, lambda projects: projects.put_back(saved, set(filter(may_register, saved.projects))))
+    await call.registry.barrier()  # the agent takes the response for current
+    for request in fields.get("requests", ()):
+        if may_register(request.namespace):
+            await _apply(call, partial(Projects.grant, host=host, request=request))
+    return call.json_response(_projects(call).roles(host), ALREADY_VISIBLE)
+
+
+def _require_upgrade(projects: Projects, action: str) -> None:
+    projects.require_upgraded_hosts(action)
+    if not projects.is_enforced:
+        level = feature_levels.ACTIVE_HOSTS
+        raise Conflict(f"cannot {action} before the cluster has feature level {level}; until then, all are shared")
+
+
+async def _apply(call: Call, plan: Callable[[Projects], Plan]) -> None:
+    """Write a plan, and make it again if the state has changed in between."""
+    for _ in range(ATTEMPTS_MAX):
+        await call.registry.barrier()
+        with contextlib.suppress(PreconditionFailed):
+            for command in plan(_projects(call)):
+                await call.registry.write(command, actor=call.actor)
+            return
+    raise NotApplied("cannot change the project because of concurrent changes; try again")
+
+
+# Input
+
+
+def _project_in_path(call: Call) -> str:
+    return _name("project", call.parameters["project"])
+
+
+def _name(field: str, value: object) -> str:
+    name = codec.ascii_lower(codec.text(field, value))
+    if not is_name(name):
+        codec.reject(field, "must be the name of a Compose project or service", value)
+    return name
+
+
+def _saved_roles(field: str, value: object) -> Roles:
+    try:
+        return msgspec.convert(value, Roles)
+    except msgspec.ValidationError as error:
+        codec.reject(field, f"must be an earlier response: {error}")
+
+
+_NAME: Final = Kind(_name, NAME_SCHEMA)
+_HOST: Final = Kind(lambda field, value: codec.ascii_lower(codec.text(field, value)), TEXT.schema)
+SHARE: Final = Body(
+    {
+        "active_hosts": Field(
+            map_of(_HOST, limits.HOST_CONTAINER_SERVICES_MAX), "By service: a host, or * for replicas"
+        ),
+        "default_host": Field(_HOST, "The active host of the other services that are on it and on another host"),
+    }
+)
+_REQUEST: Final = Body(
+    {
+        "namespace": Field(_NAME, "That of the project", required=True),
+        "service": Field(_NAME, "The Compose service", required=True),
+        "is_replicated": Field(FLAG, "Whether the container is declared as a replica"),
+        "is_stack": Field(FLAG, "Whether it belongs to a Swarm stack"),
+    }
+)
+ROLES: Final = Body(
+    {
+        "requests": Field(
+            list_of(_REQUEST.kind_of(RoleRequest), limits.HOST_CONTAINER_SERVICES_MAX), "For its running containers"
+        ),
+        "saved": Field(Kind(_saved_roles, {"type": "object"}), "Its roles from another history, which may be lost"),
+    }
+)

@@ -1,0 +1,72 @@
+"""Refuse a change of a service's ``active_host`` that would lose its calls, or leave them with two hosts."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Final
+
+from discovery.api.request.context import Call
+from discovery.api.schema import codec
+from discovery.errors import Conflict
+from discovery.model import REPLICATED, Service
+from discovery.registry.agent_contacts import Lag, NodeRegistry
+from discovery.registry.projects import Projects
+from discovery.reserved_keys.agents import HEARTBEAT_S
+from discovery.text import brief
+
+SILENT_MS_MAX: Final = 1500 * HEARTBEAT_S  # half a heartbeat late. Its lease would last three times as long
+
+
+async def check_change(call: Call, spec: Service, if_revision: int | None) -> None:
+    """Raise Conflict if a service must not get the ``active_host`` of ``spec``."""
+    if spec.active_host is not None or (spec.namespace, spec.name) in call.store.active_hosts:
+        await call.registry.barrier()
+    store = call.store
+    before = store.active_hosts.get((spec.namespace, spec.name))
+    record = store.service(spec.namespace, spec.name)
+    is_outdated = if_revision not in (None, record.mod_revision if record else 0)  # `apply` reports that
+    if is_outdated or spec.active_host in (before, REPLICATED):
+        return
+
+    name = f"{spec.name}.{spec.namespace}"
+    projects = Projects(store, call.app.agents)
+    reported = projects.copies().get(spec.namespace, {}).get(spec.name, {})
+    copies = {host: copy for host, copy in reported.items() if not copy.is_apart}
+    registered = {each.spec.agent.lower() for each in store.instances(spec.namespace, spec.name).values()}
+    hosts = registered.union(copies)
+    if spec.active_host is None:
+        if len(hosts) > 1:
+            raise Conflict(f"{name} is on several hosts, so it needs an active host: promote one, or declare replicas")
+        return
+
+    projects.require_upgraded_hosts(f"give {name} an active host")
+    if labeled := [host for host, copy in copies.items() if copy.is_replicated]:
+        raise Conflict(f"{name} has the label discovery.replicated on {brief(labeled)}: deploy it without that first")
+    if spec.active_host in reported.keys() - copies.keys():
+        remedy = f"run `discovery project share {spec.namespace}` first"
+        raise Conflict(f"the containers on {spec.active_host} are not part of the project {spec.namespace}: {remedy}")
+    if spec.active_host not in hosts and (hosts or call.app.agents.hosts.named(spec.active_host) is None):
+        others = brief(sorted(hosts - {""})) or "no host"
+        raise Conflict(f"{spec.active_host} has no instance of {name}, which is on {others}: start one there first")
+
+    former = hosts if before in (None, REPLICATED) else {str(before)}
+    if not call.flag("force") and (silent := await _unreachable(call, former - {spec.active_host})):
+        raise Conflict(
+            f"{brief(silent)} cannot be reached, so the neighbors of {name} there can call it until that host hears "
+            "of the change. Make sure that it is down, and repeat this with --force",
+            (codec.field_error("force", "must be true while the former host cannot be reached"),),
+        )
+
+
+async def _unreachable(call: Call, hosts: Collection[str]) -> list[str]:
+    """Return the agents that may not hear of a change at once. A host without an agent has nothing to hear."""
+    agents = call.app.agents
+    lags = await call.registry.agents.lags() if isinstance(call.registry, NodeRegistry) else {}
+    silent = []
+    for host in sorted(filter(agents.hosts.named, hosts)):
+        lag = lags.get(host, Lag())
+        is_late = (lag.contact_ms or 0) > SILENT_MS_MAX
+        has_no_rules = any(each.name == "overlay" and each.kind == "problem" for each in lag.conditions)
+        if is_late or has_no_rules or host in call.store.suspect_hosts or not agents.is_alive(host):
+            silent.append(host)
+    return silent

@@ -1,0 +1,164 @@
+"""``discovery project``: list the Compose projects, let one span hosts, and end that."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+import click
+
+from discovery.cli.common import options, output
+from discovery.cli.common.command import Group
+from discovery.client import http
+from discovery.containers.model import compose
+from discovery.explain import copies
+from discovery.model import REPLICATED, is_name
+from discovery.naming import environments
+from discovery.syntax import inputs
+from discovery.text import brief
+
+PATH: Final = http.path("projects")
+
+
+def _namespace(ctx: click.Context, param: click.Parameter, text: str) -> str:
+    """Return the namespace of a project, which the user may write as Compose does."""
+    namespace = compose.dns_name(text)
+    if not is_name(namespace) or "." in text or "/" in text:
+        raise click.BadParameter(f"{text!r} is not the name of a project; `discovery project list` shows those")
+    return namespace
+
+
+_project_argument: Final = click.argument("name", callback=_namespace)
+
+
+@click.group(
+    cls=Group,
+    epilog="""\b
+Examples:
+  discovery project share shop
+  discovery project share shop --active n1 --replicated web
+  discovery project list
+  discovery project release shop --host n1""",
+)
+def project() -> None:
+    """Let a Compose project span hosts, or list the projects."""
+
+
+@project.command("list")
+@options.client
+def show(as_json: bool, client: http.Client) -> None:
+    """List the projects, with the hosts of their services.
+
+    A copy is active, or it gets no calls: it is inactive, a standby, or apart from the project of that name.
+    """
+    body = options.read(client, PATH)
+    rows = []
+    for each in body["projects"]:
+        owner = "shared" if each["is_shared"] else each["host"]
+        services = [service for service in body["services"] if service["namespace"] == each["name"]]
+        cells = [(service["name"], copies.mode(service), copies.describe(service)) for service in services]
+        rows += [(each["name"], owner, *cell) for cell in cells or [("", None, "")]]
+    table = output.table(("PROJECT", "BELONGS TO", "SERVICE", "ACTIVE HOST", "COPIES"), rows)
+    output.show(body, table if rows else "there are no Compose projects", as_json)
+
+
+@project.command()
+@_project_argument
+@click.option(
+    "--active",
+    multiple=True,
+    metavar="[SERVICE=]HOST",
+    help="The host whose copy gets the calls, of one service or of all that are on several hosts (repeatable)",
+)
+@click.option(
+    "--replicated", multiple=True, metavar="SERVICE", help="A service whose copies all get calls (repeatable)"
+)
+@options.yes
+@options.client
+def share(
+    name: str, active: tuple[str, ...], replicated: tuple[str, ...], yes: bool, as_json: bool, client: http.Client
+) -> None:
+    """Let a project span hosts.
+
+    Until then, it belongs to the first host that has run it, and on any other it runs as on plain Docker. You can share
+    a project before it exists. Otherwise, the command lists the hosts that have containers of that name, and asks.
+
+    In a shared project, the first host that runs a service gets all its calls, unless it is replicated.
+    """
+    body = _choices(name, active, replicated)
+    listing = options.read(client, PATH, consistency="strong")
+    found = _find(listing, name)
+    if found is not None and found["hosts"] and not found["is_shared"]:
+        lines = [f"These containers will be one project, and reach each other: {brief(found['hosts'])}"]
+        _confirm([*lines, *_services(listing, name)], f"share {name}", yes)
+    output.require_success(client.write("PUT", http.path("projects", name), body))
+
+    listing = options.read(client, PATH, consistency="strong")
+    output.show({"shared": name}, "\n".join([f"{name} is shared", *_services(listing, name)]), as_json)
+    if found is None:
+        _hint_at_similar(name, [each["name"] for each in listing["projects"]])
+    if any(copies.inactive_hosts(each) for each in listing["services"] if each["namespace"] == name):
+        output.note(copies.STILL_RUNS)
+
+
+def _choices(namespace: str, active: Sequence[str], replicated: Sequence[str]) -> dict[str, Any]:
+    """Return the body for the options of ``share``."""
+    pairs = [(name, REPLICATED) for names in replicated for name in inputs.comma_list(names)]
+    pairs += [text.rpartition("=")[::2] for texts in active for text in inputs.comma_list(texts)]
+    hosts: dict[str, str] = {}
+    for text, host in pairs:
+        service = compose.dns_name(text.lower().removesuffix(f".{namespace}")) if text else ""
+        if not host or hosts.setdefault(service, host) != host:
+            raise click.UsageError(f"give {service or 'the project'} either one active host or replicas")
+    return {"default_host": hosts.pop("", None), "active_hosts": hosts}
+
+
+def _hint_at_similar(name: str, names: Sequence[str]) -> None:
+    from discovery.explain.target import similar
+
+    others = [each for each in names if each != name]
+    if guesses := environments.variants(name, others) or similar(name, others):
+        output.hint(f"no host has it yet. If you meant {' or '.join(guesses)}, run `discovery project release {name}`")
+
+
+@project.command()
+@_project_argument
+@click.option("--host", help="The host that keeps the project, if several have its containers")
+@options.yes
+@options.client
+def release(name: str, host: str | None, yes: bool, as_json: bool, client: http.Client) -> None:
+    """End the sharing of a project, or take it from its host.
+
+    The project goes to the host that has its containers. If none has any, it goes to the next host that runs it.
+    On every other host, its containers keep running as on plain Docker, and no longer reach the rest of it.
+    """
+    listing = options.read(client, PATH, consistency="strong")
+    found = _find(listing, name)
+    keeper = (host or "").lower()
+    if found is not None and keeper in found["hosts"] and found["host"] != keeper and len(found["hosts"]) > 1:
+        lines = [f"Only the containers on {keeper} will get the calls for {name}, whichever host is active now:"]
+        _confirm([*lines, *_services(listing, name)], f"release {name}", yes)
+    output.require_success(client.write("DELETE", http.with_query(http.path("projects", name), {"host": host})))
+
+    found = _find(options.read(client, PATH, consistency="strong"), name)
+    owner = None if found is None else found["host"]
+    text = f"{name} belongs to {owner or 'the next host that runs it'}"
+    output.show({"released": name, "host": owner}, text, as_json)
+
+
+def _find(listing: Mapping[str, Any], name: str) -> Mapping[str, Any] | None:
+    return next((each for each in listing["projects"] if each["name"] == name), None)
+
+
+def _services(listing: Mapping[str, Any], name: str) -> list[str]:
+    return [f"  {each['name']}: {copies.describe(each)}" for each in listing["services"] if each["namespace"] == name]
+
+
+def _confirm(lines: Sequence[str], action: str, yes: bool) -> None:
+    from discovery.cli.setup import preflight
+    from discovery.cli.setup.errors import SetupError
+
+    try:
+        preflight.confirm(lines, action, yes)
+    except SetupError as error:
+        output.fail(str(error), hint=error.hint)

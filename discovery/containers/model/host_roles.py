@@ -1,0 +1,83 @@
+"""Apply the cluster's roles (:mod:`discovery.traffic.roles`) to the containers of one host. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+
+import msgspec
+from msgspec.structs import replace
+
+from discovery.containers.model import compose
+from discovery.naming.environments import namespace_in
+from discovery.traffic.projects import ContainerService
+from discovery.traffic.roles import Role, RoleRequest, Roles
+
+
+class HostRoles(msgspec.Struct, frozen=True):
+    """What a container process has last learned of the projects. It saves this, so fields must keep their names.
+
+    Args:
+        boot: the boot in which the process last started.
+        doubted: the services that may have been promoted elsewhere while this host was down.
+    """
+
+    cluster: Roles = Roles()
+    host: str = ""
+    environment: str = ""
+    boot: str = ""
+    doubted: tuple[str, ...] = ()
+
+    def in_boot(self, boot: str) -> HostRoles:
+        """Return the roles at the start of a process. Only a service with a second copy can have moved."""
+        if boot == self.boot:
+            return self
+        return replace(self, boot=boot, doubted=tuple(sorted({*self.doubted, *self.cluster.contested})))
+
+    def of(self, labels: Mapping[str, str]) -> Role:
+        """Return the role of a container. One outside the projects is active."""
+        names = compose.registered_as(labels, self.environment)
+        if names is None:
+            return "active"
+        if compose.is_one_off(labels) or compose.is_replicated(labels):
+            return self.cluster.of_project(self.host, names[0])
+        role = self.cluster.of_service(self.host, *names)
+        return "waiting" if role == "active" and "/".join(names) in self.doubted else role
+
+    def is_copy(self, labels: Mapping[str, str]) -> bool:
+        """Return whether a container may be one of several copies of a service, of which only one may get calls."""
+        is_contested = "/".join(compose.registered_as(labels, self.environment) or ()) in self.cluster.contested
+        return is_contested or self.of(labels) in ("inactive", "waiting")
+
+    def request_for(self, labels: Mapping[str, str]) -> RoleRequest | None:
+        """Return what to ask the cluster for a running container. A one-off container asks for nothing."""
+        names = compose.registered_as(labels, self.environment)
+        if names is None or compose.is_one_off(labels):
+            return None
+        request = RoleRequest(*names, compose.is_replicated(labels), is_stack=compose.STACK in labels)
+        return request if self.cluster.would_change(request) else None
+
+    def reported(self, services: Iterable[ContainerService]) -> Iterator[ContainerService]:
+        """Yield services as the cluster gets them. Those of a project that is not this host's have no names."""
+        for service in services:
+            if not self.cluster.is_enforced:  # a node of the previous release would refuse the field
+                service = replace(service, is_replicated=False)
+            if (service.is_in_project or service.is_apart) and self._is_apart(service):
+                yield ContainerService(
+                    service.namespace, service.name, is_apart=True, is_replicated=service.is_replicated
+                )
+            elif not service.is_apart:
+                yield service
+
+    def outlasts_container(self, service: ContainerService) -> bool:
+        """Return whether a service stays listed for a moment after its container is removed.
+
+        It does not if the cluster counts it as a copy, or has said which host's copy its name means.
+        """
+        if not service.is_in_project:
+            return not (service.is_apart and service.name)
+        namespace = namespace_in(self.environment, service.namespace)
+        is_decided = self.cluster.is_shared(namespace) and f"{namespace}/{service.name}" in self.cluster.active_hosts
+        return not (is_decided or self._is_apart(service))
+
+    def _is_apart(self, service: ContainerService) -> bool:
+        return self.cluster.of_project(self.host, namespace_in(self.environment, service.namespace)) == "apart"

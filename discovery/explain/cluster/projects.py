@@ -1,0 +1,81 @@
+"""Rules about the hosts of Compose projects, and the copies of their services. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+from typing import Any
+
+from discovery.explain import copies
+from discovery.explain.cluster.facts import ClusterFacts, Finding
+from discovery.explain.obstacles import Fleet
+from discovery.text import brief
+
+
+def check_copies(facts: ClusterFacts) -> Iterator[Finding]:
+    """Report the services that are on several hosts, although nobody has said so."""
+    failed = {agent["name"] for agent in facts.agents if agent["status"] != "alive"}  # those are reported anyway
+    for service in (facts.projects or {}).get("services", ()):
+        yield from _check_service(service, failed)
+
+
+def _check_service(service: Mapping[str, Any], failed: Collection[str]) -> Iterator[Finding]:
+    name = f"{service['name']}.{service['namespace']}"
+    if service["is_unconfirmed"]:
+        what = (
+            f"sends the calls for {name} to every host that has it, as before the upgrade: {copies.describe(service)}"
+        )
+        remedy = (
+            f"if they are replicas, run `discovery service set {name} --replicated`; "
+            f"if only one has the data, run `discovery service promote {name} --host HOST`"
+        )
+        yield Finding("problem", "", what, remedy)
+
+    active_host = service["active_host"]
+    is_running = any(copy["role"] == "active" and copy["status"] for copy in service["copies"])
+    for copy in service["copies"]:
+        host = copy["host"]
+        if host in failed or copy["role"] not in ("inactive", "standby"):
+            continue
+        if not host:
+            what = (
+                f"has instances of {name} without a host, which get no calls because {active_host} is its active host"
+            )
+            yield Finding("problem", "", what, "register them with the name of their host")
+        elif copy["role"] == "standby" and not is_running:
+            what = f"has a standby of {name}, which gets no calls although none runs on the active host {active_host}"
+            promote = f"discovery service promote {name} --host {host}"
+            remedy = f"start it there, or make the standby a primary and run `{promote}`"
+            yield Finding("problem", host, what, remedy)
+        elif copy["role"] == "inactive":
+            state = (
+                "gets no calls, but its own work goes on"
+                if copy["status"]
+                else "is stopped, and still hides the name there"
+            )
+            what = f"has an inactive copy of {name}, whose active host is {active_host}. The copy {state}"
+            yield Finding("problem", host, what, copies.ways_out(service["namespace"], service["name"], host))
+
+
+def check_apart(facts: ClusterFacts) -> Iterator[Finding]:
+    """Report the containers that only have the name of another host's project. That may be intended."""
+    for project in (facts.projects or {}).get("projects", ()):
+        if project["host"] and (others := [host for host in project["hosts"] if host != project["host"]]):
+            what = (
+                f"keeps the project {project['name']} on {project['host']}, so the containers of that name on "
+                f"{brief(others)} are not registered, and share nothing with it"
+            )
+            yield Finding("advice", "", what, copies.apart_remedy(project["name"]))
+
+
+def check_network_names(facts: ClusterFacts) -> Iterator[Finding]:
+    """Report a network with the name of its project. Docker answers ``SERVICE.NETWORK`` itself."""
+    hidden: dict[str, str] = {}
+    for _, service in Fleet(facts.agents).project_services():
+        if service.namespace in map(str.lower, service.networks):
+            hidden.setdefault(service.namespace, f"{service.name}.{service.namespace}")
+    for project, name in sorted(hidden.items()):
+        what = (
+            f"has a network with the name of its project {project}, so beside a container of {name}, Docker answers "
+            "that name itself, whatever the container's health"
+        )
+        yield Finding("advice", "", what, f"rename the network in the Compose file, or call {name}.svc and the zone")

@@ -1,0 +1,50 @@
+"""Describe the hosts of the services in ``/api/v1/projects``, and the commands that change their roles. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+from discovery.model import REPLICATED
+
+STILL_RUNS: Final = "An inactive copy keeps running its own work, and its host and its published ports still reach it."
+
+
+def mode(service: Mapping[str, Any]) -> str | None:
+    """Return a service's active host, or why it has none."""
+    if service["is_unconfirmed"]:
+        return "unconfirmed"
+    return "replicated" if service["active_host"] == REPLICATED else service["active_host"]
+
+
+def describe(service: Mapping[str, Any]) -> str:
+    """List a service's hosts, each with its role and status."""
+    described = []
+    for copy in service["copies"]:
+        status = copy["status"] or "not running"
+        state = copy["role"] if copy["role"] == "apart" else f"{copy['role']}, {status.replace('_', ' ')}"
+        described.append(f"{copy['host'] or 'no host'} ({state})")
+    return ", ".join(described) or "none"
+
+
+def inactive_hosts(service: Mapping[str, Any]) -> list[str]:
+    """Return the hosts whose copies of a service get no calls, because another host is active."""
+    return [copy["host"] for copy in service["copies"] if copy["role"] in ("inactive", "standby")]
+
+
+def ways_out(namespace: str, service: str, host: str) -> str:
+    """Return the three things that an operator can do with an inactive copy."""
+    name = f"{service}.{namespace}"
+    return (
+        f"if it was started by mistake, run `docker compose rm --stop --force {service}` in its directory on {host}; "
+        f"to give it the calls, run `discovery service promote {name} --host {host}`; "
+        f"if every copy should get calls, run `discovery service set {name} --replicated`"
+    )
+
+
+def apart_remedy(namespace: str) -> str:
+    """Return what to do about containers that only have the name of a project."""
+    return (
+        f"if they should be one project, run `discovery project share {namespace}`; "
+        "otherwise, one of them needs another name (`docker compose -p NAME`, which starts with new volumes)"
+    )

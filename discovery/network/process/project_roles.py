@@ -1,0 +1,116 @@
+"""Follow this host's roles in the Compose projects, and ask the cluster for those of its new containers."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from discovery import limits
+from discovery.client.async_http import AsyncClient
+from discovery.client.protocol import Unreachable, path
+from discovery.conditions import Condition
+from discovery.containers.model.host_roles import HostRoles
+from discovery.system.saved_copy import SavedCopy
+from discovery.system.tasks import wait_for_event
+from discovery.text import brief
+from discovery.traffic.roles import RoleRequest, Roles
+
+RETRY_S: Final = 1.0
+TIMEOUT_S: Final = 2.5  # a new container's first lookup waits for 3 s
+CONDITION: Final = "project_roles"
+
+
+class ProjectRoles:
+    """The roles of one host. Run :meth:`run` and ``saved`` as tasks.
+
+    Args:
+        saved: lets the host serve its projects without the cluster. ``on_change`` follows its value.
+    """
+
+    def __init__(self, client: AsyncClient, saved: SavedCopy[HostRoles], on_change: Callable[[], None]) -> None:
+        self.saved: Final = saved
+        self._client = client
+        self._on_change = on_change
+        self._revision = saved.value.cluster.revision  # the saved one is that of the last change
+        self._has_new_history = False
+        self._wanted: set[RoleRequest] = set()
+        self._sent: set[RoleRequest] = set()  # those of them that have had a response, or have failed
+        self._error = ""
+        self._woken = asyncio.Event()
+
+    def offer(self, cluster: Roles) -> None:
+        """Take the daemon's view. Only the cluster can say whether another history has lost what this host knows."""
+        known = self.saved.value.cluster
+        if cluster.history == known.history:
+            if cluster.revision >= self._revision:  # otherwise the daemon is catching up
+                self._adopt(cluster)
+        elif known.projects:
+            self._has_new_history = True
+            self._woken.set()
+        else:
+            self._adopt(cluster)
+
+    def follow(self, running: Iterable[Mapping[str, str]]) -> None:
+        """Ask for what the containers with these labels lack."""
+        wanted = set(filter(None, map(self.saved.value.request_for, running)))
+        if wanted != self._wanted:
+            self._wanted = wanted
+            self._sent &= wanted
+            self._woken.set()
+
+    def is_asking(self, labels: Mapping[str, str]) -> bool:
+        """Return whether a container's role is about to be decided."""
+        request = self.saved.value.request_for(labels)
+        return request is not None and request not in self._sent
+
+    def conditions(self) -> Iterator[Condition]:
+        """Yield the services that wait for the cluster."""
+        yield from self.saved.conditions
+        names = sorted({*self.saved.value.doubted, *(f"{each.namespace}/{each.service}" for each in self._sent)})
+        what = f"does not serve {brief(names)} until the cluster has said which host is active"
+        if names and self._error:
+            yield Condition(CONDITION, f"{what}: {self._error}", "restore its contact with a cluster that has a leader")
+        elif self._sent:
+            remedy = "its token does not cover that project: join it again with one that does (docs/security.md)"
+            yield Condition(CONDITION, what, remedy)
+
+    async def run(self) -> None:
+        """Send the requests until canceled."""
+        while True:
+            self._woken.clear()
+            if self._wanted or self._has_new_history or self.saved.value.doubted:
+                await self._ask()
+            await wait_for_event(self._woken, RETRY_S if self._error else None)
+
+    async def _ask(self) -> None:
+        requests = sorted(self._wanted)[: limits.HOST_CONTAINER_SERVICES_MAX]
+        known = self.saved.value.cluster
+        body = msgspec.to_builtins({"requests": requests, "saved": known if known.projects else None})
+        try:
+            target = path("agents", self.saved.value.host, "roles")
+            response = await self._client.send("PUT", target, body=body, timeout_s=TIMEOUT_S)
+            if not response.ok:
+                raise Unreachable(response.error_text())
+            current = msgspec.convert(response.value, Roles)
+        except Unreachable as error:
+            self._error = str(error)
+        else:
+            self._error = ""
+            self._has_new_history = False
+            if current.history != self.saved.value.cluster.history or current.revision >= self._revision:
+                self._adopt(current)
+            self.saved.set(replace(self.saved.value, doubted=()))
+        cluster = self.saved.value.cluster
+        self._sent = set(filter(cluster.would_change, self._wanted.intersection(requests)))
+        self._on_change()
+
+    def _adopt(self, cluster: Roles) -> None:
+        self._revision = cluster.revision
+        known = self.saved.value.cluster
+        if replace(cluster, revision=known.revision) != known:  # most revisions are about something else
+            self.saved.set(replace(self.saved.value, cluster=cluster))
+            self._on_change()

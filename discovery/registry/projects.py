@@ -1,0 +1,238 @@
+"""Read the Compose projects from the state, and plan the changes of their hosts. No I/O.
+
+The rules are in :mod:`discovery.traffic.roles`. A plan is a list of commands, each guarded by the revision that it has
+read. Any first part of a plan leaves a safe state, and planning again continues from there.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from discovery import feature_levels
+from discovery.command import Delete, Put, SetService
+from discovery.errors import Conflict
+from discovery.model import REPLICATED, Service, is_name
+from discovery.naming.environments import namespace_in
+from discovery.registry.agent_directory import AgentDirectory
+from discovery.reserved_keys import project_keys
+from discovery.reserved_keys.agents import stored_flags
+from discovery.store import Store
+from discovery.text import brief
+from discovery.traffic.projects import ContainerService
+from discovery.traffic.reach import CONTAINER_ID
+from discovery.traffic.roles import Project, RoleRequest, Roles
+
+Plan = list[Put | Delete | SetService]
+Copies = dict[str, dict[str, ContainerService]]
+"""What each host reports of a project's containers, by service and then by host."""
+
+
+class Projects(NamedTuple):
+    """The projects in one state."""
+
+    store: Store
+    agents: AgentDirectory
+
+    # Reads
+
+    def find(self, namespace: str) -> Project | None:
+        """Return the record of a project."""
+        return project_keys.find(self.store.key, namespace)
+
+    def records(self) -> dict[str, Project]:
+        """Return all records, by namespace."""
+        found = ((key, project_keys.read(stored.value)) for key, stored in self.store.keys(project_keys.PREFIX))
+        return {key.removeprefix(project_keys.PREFIX): project for key, project in found if project is not None}
+
+    @property
+    def is_enforced(self) -> bool:
+        """Whether a project needs a record in order to be registered."""
+        return stored_flags(self.store.key)["enforces_roles"]
+
+    def copies(self) -> dict[str, Copies]:
+        """Return the running and stopped containers of each project. Those of a failed host count: it may return."""
+        found: dict[str, Copies] = {}
+        for host in filter(None, map(self.agents.hosts.named, sorted(self.agents.hosts.names()))):
+            for service in host.network.container_services:
+                namespace = namespace_in(host.network.environment, service.namespace)
+                if (service.is_in_project or service.is_apart) and is_name(namespace):
+                    found.setdefault(namespace, {}).setdefault(service.name, {})[host.name] = service
+        return found
+
+    def old_hosts(self) -> list[str]:
+        """Return the container hosts of the previous release. They register every project, and refuse no neighbor."""
+        hosts = filter(None, map(self.agents.hosts.named, sorted(self.agents.hosts.names())))
+        names = (host.name for host in hosts if host.network.has_private_projects)
+        return [name for name in names if feature_levels.is_at_floor(self.agents.release(name))]
+
+    def require_upgraded_hosts(self, action: str) -> None:
+        """Raise Conflict if a container host would not follow an action."""
+        if old := self.old_hosts():
+            raise Conflict(
+                f"cannot {action} while {brief(old)} runs {feature_levels.FLOOR_RELEASE}, whose containers would "
+                "not follow: upgrade it or, if it is gone, run `discovery members remove`"
+            )
+
+    def roles(self, host: str) -> Roles:
+        """Return what a host must know."""
+        projects = self.records()
+        active_hosts = {names: each for names, each in self.store.active_hosts.items() if names[0] in projects}
+        own = sorted(names for names, each in active_hosts.items() if each == host)
+        copies = self.copies() if own else {}
+        contested = [names for names in own if copies.get(names[0], {}).get(names[1], {}).keys() - {host}]
+        return Roles(
+            history=self.store.history,
+            revision=self.store.revision,
+            is_enforced=self.is_enforced,
+            projects=projects,
+            active_hosts={"/".join(names): each for names, each in active_hosts.items()},
+            contested=tuple(map("/".join, contested)),
+        )
+
+    # Plans
+
+    def put(self, namespace: str, project: Project | None) -> Plan:
+        """Plan to store a record, or to delete it with ``None``."""
+        key = project_keys.PREFIX + namespace
+        stored = self.store.key(key)
+        revision = 0 if stored is None else stored.mod_revision
+        if project == self.find(namespace):
+            return []
+        if project is None:
+            return [Delete(key, if_revision=revision)]
+        return [Put(key, msgspec.json.encode(project), if_revision=revision)]
+
+    def _activate(self, namespace: str, service: str, host: str | None) -> Plan:
+        record = self.store.service(namespace, service)
+        settings = Service(namespace, service) if record is None else record.spec
+        if settings.active_host == host:
+            return []
+        revision = 0 if record is None else record.mod_revision
+        return [SetService(replace(settings, active_host=host), revision, clears_active_host=host is None)]
+
+    def grant(self, host: str, request: RoleRequest) -> Plan:
+        """Plan to give a host the project and the service, as far as no other host has them."""
+        project = self.find(request.namespace)
+        plan: Plan = []
+        if project is None and self.is_enforced:
+            project = Project("" if request.is_stack else host)
+            plan += self.put(request.namespace, project)
+        if project is None or project.host:
+            return plan
+        if request.is_replicated:
+            return plan + self._activate(request.namespace, request.service, REPLICATED)
+        is_decided = (
+            request.namespace,
+            request.service,
+        ) in self.store.active_hosts or request.service in project.unconfirmed
+        return plan if is_decided else plan + self._activate(request.namespace, request.service, host)
+
+    def share(self, namespace: str, chosen: Mapping[str, str], default_host: str = "") -> Plan:
+        """Plan to let a project span hosts. Raises Conflict.
+
+        Args:
+            chosen: the active host of some services, or :data:`REPLICATED`.
+            default_host: that of the others, where there is a choice.
+        """
+        project = self.find(namespace)
+        if project is not None and not project.host:
+            if any(self.store.active_hosts.get((namespace, name)) != host for name, host in chosen.items()):
+                raise Conflict(f"{namespace} is shared already: to move a service, run `discovery service promote`")
+            return []
+        copies = services_in(self.copies().get(namespace, {}))
+        for name, host in chosen.items():
+            if host != REPLICATED and host not in copies.get(name, ()):
+                raise Conflict(f"{host} has no container of {name}.{namespace}; see `discovery project list`")
+            if host != REPLICATED and any(copy.is_replicated for copy in copies[name].values()):
+                raise Conflict(f"{name}.{namespace} has the label discovery.replicated, so every host is active")
+
+        active_hosts: dict[str, str | None] = {}
+        for name, hosts in copies.items():
+            default = default_host if default_host in hosts else None
+            active_hosts[name] = self._evident_host(namespace, name, hosts) or default
+        active_hosts.update(chosen)
+        if undecided := sorted(name for name, host in active_hosts.items() if host is None):
+            places = brief(f"{name} ({', '.join(copies[name])})" for name in undecided)
+            raise Conflict(
+                f"{namespace} has services on several hosts: {places}. Name the host that has the data with --active "
+                f"HOST or --active {undecided[0]}=HOST, or declare replicas with --replicated {undecided[0]}"
+            )
+        return self._shared(namespace, active_hosts)
+
+    def _evident_host(self, namespace: str, service: str, hosts: Mapping[str, ContainerService]) -> str | None:
+        """Return the ``active_host`` that a service gets without a question, if there is one."""
+        if any(copy.is_replicated for copy in hosts.values()):
+            return REPLICATED
+        only_host = next(iter(hosts)) if len(hosts) == 1 else None
+        return self.store.active_hosts.get((namespace, service), only_host)
+
+    def _shared(self, namespace: str, active_hosts: Mapping[str, str | None]) -> Plan:
+        """Plan a shared project. Its record comes last, so that no host waits, and none takes another's service."""
+        plan: Plan = []
+        for name, host in active_hosts.items():
+            plan += self._activate(namespace, name, host)
+        unconfirmed = sorted(name for name, host in active_hosts.items() if host is None)
+        return plan + self.put(namespace, Project(unconfirmed=tuple(unconfirmed)))
+
+    def adopt(self) -> Plan:
+        """Plan the records of the projects from before these rules, so that no answer changes."""
+        plan: Plan = []
+        for namespace, copies in self.copies().items():
+            if self.find(namespace) is None:
+                services = services_in(copies)
+                hosts = {name: self._adopted_host(namespace, name, services[name]) for name in services}
+                plan += self._shared(namespace, hosts)
+        return plan
+
+    def _adopted_host(self, namespace: str, service: str, copies: Mapping[str, ContainerService]) -> str | None:
+        """Like :meth:`_evident_host`, but an instance that is no container must keep its calls too."""
+        registered = {record.spec.agent.lower() for record in self.store.instances(namespace, service).values()}
+        if registered - copies.keys():
+            return self.store.active_hosts.get((namespace, service))
+        return self._evident_host(namespace, service, copies)
+
+    def release(self, namespace: str, host: str) -> Plan:
+        """Plan to end the sharing of a project. It goes to ``host``, or else to its only one. Raises Conflict."""
+        hosts = hosts_in(self.copies().get(namespace, {}))
+        if host and host not in hosts:
+            raise Conflict(f"{host} has no container of {namespace}; see `discovery project list`")
+        if not host and len(hosts) > 1:
+            raise Conflict(f"{namespace} has containers on {brief(hosts)}: name the host that keeps it with --host")
+
+        owner = host or next(iter(hosts), "")
+        plan = self.put(namespace, Project(owner) if owner else None)
+        for name in self.store.services(namespace):
+            instances = self.store.instances(namespace, name).values()
+            if all(CONTAINER_ID in dict(record.spec.meta) for record in instances):  # others have opted in
+                plan += self._activate(namespace, name, None)
+        return plan
+
+    def put_back(self, saved: Roles, namespaces: Collection[str]) -> Plan:
+        """Plan to restore what a host has seen of some projects, if a rebuild or a recovery has lost that."""
+        store = self.store
+        if not store.has_lost(saved.revision) or saved.revision >= store.base:
+            return []
+        plan: Plan = []
+        for name, host in saved.active_hosts.items():
+            namespace, _, service = name.partition("/")
+            record = store.service(namespace, service)
+            if namespace in namespaces and (record is None or record.mod_revision <= store.base):
+                plan += self._activate(namespace, service, host)
+        for namespace in saved.projects.keys() & set(namespaces):
+            if store.index_of_key(project_keys.PREFIX + namespace) <= store.base:
+                plan += self.put(namespace, saved.projects[namespace])
+        return plan
+
+
+def services_in(copies: Copies) -> Copies:
+    """Return the copies without those that only say that a host has had a one-off container."""
+    return {name: hosts for name, hosts in copies.items() if is_name(name)}
+
+
+def hosts_in(copies: Copies) -> list[str]:
+    """Return the hosts that have a container of a project's services."""
+    return sorted({host for hosts in services_in(copies).values() for host in hosts})

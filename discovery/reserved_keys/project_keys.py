@@ -1,0 +1,23 @@
+"""The keys that say to which host a Compose project belongs, or that it is shared. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from discovery.model import KeyRecord
+from discovery.reserved_keys import core_keys
+from discovery.traffic.roles import Project
+
+PREFIX: Final = "consul/project/"  # NAMESPACE, which includes the environment
+
+
+def read(value: bytes) -> Project | None:
+    """Decode a record, or return ``None`` if it is invalid."""
+    return core_keys.decode(value, Project)
+
+
+def find(lookup: Callable[[str], KeyRecord | None], namespace: str) -> Project | None:
+    """Return a project, given the function that looks up the keys of a state."""
+    stored = lookup(PREFIX + namespace)
+    return None if stored is None else read(stored.value)

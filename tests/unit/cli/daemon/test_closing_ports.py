@@ -1,0 +1,15 @@
+"""The ports that `discovery upgrade` lists before it leaves the previous release."""
+
+from discovery.cli.daemon.upgrade_losses import closing_ports
+from discovery.traffic.projects import CallerGroup, Opening, PrivateContainer
+from discovery.traffic.reach import CLUSTER_PORTS
+
+
+def meta(service, **access):
+    return PrivateContainer(service, CallerGroup("shop"), **access).to_meta() | {CLUSTER_PORTS: "80/tcp,81/tcp"}
+
+
+def test_only_the_exposed_ports_of_closed_containers_are_listed():
+    metas = [meta("web", shared_ports=("80/tcp",)), meta("api", open_to=("*",)), meta("db"), {CLUSTER_PORTS: "1/tcp"}]
+
+    assert closing_ports(metas, [Opening("db.shop", "*"), Opening("web.shop", "blog")]) == ["web.shop:81/tcp"]

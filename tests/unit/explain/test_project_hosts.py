@@ -1,0 +1,254 @@
+"""Sharing a project and promoting a service, through the commands and the API, and what `status` says about it."""
+
+import re
+import shlex
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from discovery import limits
+from discovery.command import Deregister, Put, Revoke
+from discovery.model import Instance
+from discovery.node import project_keeper
+from discovery.registry.agent_directory import AgentDirectory
+from discovery.registry.projects import Projects
+from discovery.reserved_keys.agents import SETTINGS_KEY, ClusterSettings, liveness_key
+from discovery.traffic import reach
+from discovery.traffic.projects import CallerGroup, ContainerService, PrivateContainer
+from discovery.traffic.roles import Project, Roles
+from harness.fakes.container_hosts import DOCKER, host
+
+DAY_S = 86_400
+
+
+def with_services(number, *names, **fields):
+    """Describe a host that has containers of the project shop."""
+    fields = {"is_in_project": not fields.get("is_apart"), "networks": ("net",)} | fields
+    services = tuple(ContainerService("shop", name, **fields) for name in names)
+    return host(number, DOCKER, container_services=services, has_overlay=True, has_private_projects=True)
+
+
+def copy(name, number, networks=("net",), **fields):
+    meta = PrivateContainer(name, CallerGroup("shop", networks)).to_meta()
+    meta |= {reach.CONTAINER_ID: "c", reach.CLUSTER_ADDRESS: f"10.210.{number}.2", "container.engine": "docker"}
+    pairs = tuple(sorted(meta.items()))
+    return Instance("shop", name, f"{name}-{number}", ("172.17.0.2",), meta=pairs, host=f"h{number}", **fields)
+
+
+def state(site):
+    return Projects(site.registry.store, AgentDirectory.of(site.registry))
+
+
+def served(site, name="db"):
+    records = site.registry.store.instances("shop", name).values()
+    return sorted(each.spec.host for each in records if each.spec.status == "ready")
+
+
+async def ask(site, agent, *names, **fields):
+    body = {"requests": [{"namespace": "shop", "service": name, **fields} for name in names]}
+    response = await site.client.request("PUT", f"/api/v1/agents/{agent}/roles", body)
+    return msgspec.convert(response.json, Roles)
+
+
+async def about_shop(site):
+    return [each for each in await site.status() if "shop" in each["what"]]
+
+
+def command_in(finding, word):
+    [command] = [each for each in re.findall("`discovery (.*?)`", finding["remedy"]) if word in each]
+    return shlex.split(command)
+
+
+@pytest.fixture
+async def shop(site):
+    """A new cluster."""
+    site.registry.apply(Put(SETTINGS_KEY, ClusterSettings().encode(enforces_roles=True)))
+    return site
+
+
+@pytest.fixture
+async def two_databases(shop):
+    """The shared project has `db` and `web` on two hosts. The first host was first."""
+    await shop.text("project", "share", "shop")
+    await ask(shop, "h1", "db")
+    await ask(shop, "h2", "db")
+    await ask(shop, "h2", "web", is_replicated=True)
+    await shop.add(
+        [with_services(1, "db"), with_services(2, "db", "web")], copy("db", 1), copy("db", 2), copy("web", 2)
+    )
+    return shop
+
+
+async def test_project_belongs_to_its_first_host_until_it_is_released(shop):
+    assert (await ask(shop, "h1", "db")).of_service("h1", "shop", "db") == "active"
+    assert (await ask(shop, "h2", "db")).of_service("h2", "shop", "db") == "apart"
+
+    await shop.text("project", "release", "shop")
+
+    assert (await ask(shop, "h2", "db")).of_service("h2", "shop", "db") == "active"
+
+
+async def test_status_and_explain_print_the_command_that_shares(shop):
+    await ask(shop, "h1", "db")
+    await shop.add([with_services(1, "db"), with_services(2, "web", is_apart=True)], copy("db", 1))
+
+    [advice] = await about_shop(shop)
+    explanation = await shop.explain("db.shop", "--from", "web.shop", code=1)
+
+    assert advice["kind"] == "advice"
+    assert command_in(explanation["findings"][0], "share") == command_in(advice, "share")
+    assert "h1, h2" in (await shop.text(*command_in(advice, "share"), code=1)).stderr  # it asks
+    await shop.text(*command_in(advice, "share"), "--yes")
+    assert state(shop).roles("h1").active_hosts == {"shop/db": "h1", "shop/web": "h2"}
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        ("", None),
+        ("--active db=h1", None),
+        ("--active h3", None),
+        ("--active db=h1 --active web=h3", None),
+        ("--active h2", {"shop/db": "h2", "shop/web": "h2"}),
+        ("--active H1 --replicated web.shop", {"shop/db": "h1", "shop/web": "*"}),
+    ],
+)
+async def test_share_needs_a_decision_for_each_service_on_two_hosts(shop, options, expected):
+    await ask(shop, "h1", "db")
+    await shop.add([with_services(1, "db", "web"), with_services(2, "db", "web", is_apart=True)])
+
+    await shop.text("project", "share", "shop", "--yes", *options.split(), code=0 if expected else 1)
+
+    assert state(shop).find("shop") == Project("" if expected else "h1")
+    assert state(shop).roles("h1").active_hosts == (expected or {})
+
+
+async def test_second_copy_is_listed_and_reported(two_databases):
+    rows = (await two_databases.text("project", "list")).stdout
+
+    [problem] = await about_shop(two_databases)
+
+    assert served(two_databases) == ["h1"]
+    assert re.search(r"shop +shared +db +h1 +h1 \(active, ready\), h2 \(inactive, ready\)", rows)
+    assert (problem["kind"], problem["node"]) == ("problem", "h2")
+    assert "docker compose rm --stop --force db" in problem["remedy"]
+    assert state(two_databases).roles("h1").contested == ("shop/db",)
+
+
+@pytest.mark.parametrize(("word", "hosts"), [("promote", ["h2"]), ("--replicated", ["h1", "h2"])])
+async def test_printed_commands_give_the_copy_calls(two_databases, word, hosts):
+    [problem] = await about_shop(two_databases)
+
+    await two_databases.text(*command_in(problem, word))
+
+    assert served(two_databases) == hosts
+
+
+@pytest.mark.parametrize(
+    ("command", "code"),
+    [
+        ("service set db.shop --unset all", 0),
+        ("service set db.shop --publish-not-ready", 0),
+        ("maintenance off db.shop db-2", None),
+        ("project share shop", 0),
+        ("service set db.shop --unset active-host", 1),
+        ("service promote db.shop --host h9", 1),
+        ("service promote db.shop --host *", 2),
+        ("service delete db.shop", 1),
+        ("project share shop --active db=h2", 1),
+        ("project release shop", 1),
+        ("project release shop --host h2", 1),
+    ],
+)
+async def test_no_other_command_moves_the_service(two_databases, command, code):
+    await two_databases.text(*command.split(), code=code)
+
+    assert served(two_databases) == ["h1"]
+
+
+async def test_standby_is_a_problem_only_while_the_active_host_has_no_instance(two_databases):
+    await two_databases.add([with_services(2, "db")], copy("db", 2, priority=1))
+    assert await about_shop(two_databases) == []
+
+    two_databases.registry.apply(Deregister("shop", "db", "db-1"))
+
+    [problem] = await about_shop(two_databases)
+    assert command_in(problem, "promote") == ["service", "promote", "db.shop", "--host", "h2"]
+    assert served(two_databases) == []
+
+
+async def test_promotion_away_from_an_unreachable_host_needs_force(two_databases):
+    registry = two_databases.registry
+    registry.apply(Revoke(registry.store.key(liveness_key("h1")).lease))
+    promote = ("service", "promote", "db.shop", "--host", "h2")
+
+    assert "can call it until that host hears" in (await two_databases.text(*promote, code=1)).stderr
+    await two_databases.text(*promote, "--force")
+
+    assert served(two_databases) == ["h2"]
+
+
+async def test_explain_says_which_container_a_bare_name_gets(two_databases):
+    refused = await two_databases.explain("db", "--from", "web.shop", code=1)
+    await two_databases.text("service", "promote", "db.shop", "--host", "h2")
+    await two_databases.text("maintenance", "on", "db.shop", "db-2")
+
+    local = await two_databases.explain("db", "--from", "web.shop", code=None)
+
+    assert "inactive copy, which refuses the caller" in refused["verdict"]
+    assert local["call"]["may_call"]
+    assert "the caller gets db-2 (maintenance)" in local["verdict"]
+
+
+async def test_network_that_hides_the_name_of_its_project_is_advice(shop):
+    await shop.add([with_services(1, "web", networks=("shop",))])
+
+    [advice] = await about_shop(shop)
+
+    assert "rename the network" in advice["remedy"]
+
+
+async def test_upgrade_keeps_all_copies_until_each_service_is_confirmed(site):
+    hosts = [with_services(1, "db", "cache"), with_services(2, "db")]
+    await site.add(hosts, copy("db", 1), copy("db", 2), copy("cache", 1))
+
+    for command in project_keeper.adoption(state(site)):
+        site.registry.apply(command)
+
+    assert (await ask(site, "h2", "db")).active_hosts == {"shop/cache": "h1"}
+    assert served(site) == ["h1", "h2"]
+    [problem] = await about_shop(site)
+    await site.text(*command_in(problem, "--replicated"))
+    assert await about_shop(site) == []
+
+
+async def test_promotion_is_refused_while_a_container_host_runs_the_previous_release(two_databases):
+    old = with_services(3)
+    body = msgspec.json.encode({"address": old.address, "network": old.network, "version": "0.11.0"})
+    await two_databases.client.request("PUT", "/api/v1/agents/h3", body)
+
+    refusal = await two_databases.text("service", "promote", "db.shop", "--host", "h2", "--force", code=1)
+
+    assert "h3 runs 0.11.0" in refusal.stderr
+
+
+async def test_host_keeps_a_project_as_long_as_its_service_addresses_last(shop):
+    await ask(shop, "h1", "db")
+
+    for days, owner in (
+        (0, "h1"),
+        (limits.SERVICE_ADDRESS_UNUSED_DAYS_MAX - 1, "h1"),
+        (limits.SERVICE_ADDRESS_UNUSED_DAYS_MAX, None),
+    ):
+        for command in project_keeper.sweep(state(shop), 1 + days * DAY_S):
+            shop.registry.apply(command)
+        assert getattr(state(shop).find("shop"), "host", None) == owner
+
+
+async def test_service_outside_the_projects_opts_in(site):
+    await site.add([host(1)], *(replace(copy("db", number), meta=()) for number in (1, 2)))
+
+    await site.text("service", "promote", "db.shop", "--host", "h2")
+
+    assert served(site) == ["h2"]
