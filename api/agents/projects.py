@@ -175,8 +175,9 @@ async def request_roles(call: Call) -> web.StreamResponse:
     def may_register(namespace: str) -> bool:
         return call.access.registers_containers(namespace) or call.access.allows_any_in("register", namespace)
 
-    if saved := fields.get("saved"):
-        await _apply(call, lambda projects: projects.put_back(saved, set(filter(may_register, saved.projects))))
+    saved = fields.get("saved", Roles())
+    for namespace in filter(may_register, saved.projects):
+        await _apply(call, partial(Projects.put_back, saved=saved, namespace=namespace))
     await call.registry.barrier()  # the agent takes the response for current
     for request in fields.get("requests", ()):
         if may_register(request.namespace):
@@ -218,9 +219,12 @@ def _name(field: str, value: object) -> str:
 
 def _saved_roles(field: str, value: object) -> Roles:
     try:
-        return msgspec.convert(value, Roles)
+        roles = msgspec.convert(value, Roles)
     except msgspec.ValidationError as error:
         codec.reject(field, f"must be an earlier response: {error}")
+    for namespace in roles.projects:
+        _name(field, namespace)
+    return roles
 
 
 _NAME: Final = Kind(_name, NAME_SCHEMA)
@@ -236,7 +240,7 @@ SHARE: Final = Body(
 _REQUEST: Final = Body(
     {
         "namespace": Field(_NAME, "That of the project", required=True),
-        "service": Field(_NAME, "The Compose service", required=True),
+        "service": Field(_NAME, "The Compose service; absent for a one-off container"),
         "is_replicated": Field(FLAG, "Whether the container is declared as a replica"),
         "is_stack": Field(FLAG, "Whether it belongs to a Swarm stack"),
     }

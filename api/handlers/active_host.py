@@ -40,8 +40,8 @@ async def check_change(call: Call, spec: Service, if_revision: int | None) -> No
         return
 
     projects.require_upgraded_hosts(f"give {name} an active host")
-    if labeled := [host for host, copy in copies.items() if copy.is_replicated]:
-        raise Conflict(f"{name} has the label discovery.replicated on {brief(labeled)}: deploy it without that first")
+    if spec.active_host in copies and copies[spec.active_host].is_replicated:
+        raise Conflict(f"{name} has the label discovery.replicated on {spec.active_host}: deploy it without that first")
     if spec.active_host in reported.keys() - copies.keys():
         remedy = f"run `discovery project share {spec.namespace}` first"
         raise Conflict(f"the containers on {spec.active_host} are not part of the project {spec.namespace}: {remedy}")

@@ -40,7 +40,7 @@ def sweep(projects: Projects, now_s: int) -> Plan:
         elif not project.unused_s:
             plan += projects.put(namespace, replace(project, unused_s=now_s))
         elif now_s - project.unused_s >= UNUSED_S_MAX:
-            plan += projects.put(namespace, None)
+            plan += projects.hand_over(namespace, None)
     return plan
 
 

@@ -6,7 +6,7 @@ read. Any first part of a plan leaves a safe state, and planning again continues
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from typing import NamedTuple
 
 import msgspec
@@ -18,10 +18,11 @@ from discovery.errors import Conflict
 from discovery.model import REPLICATED, Service, is_name
 from discovery.naming.environments import namespace_in
 from discovery.registry.agent_directory import AgentDirectory
-from discovery.reserved_keys import project_keys
+from discovery.reserved_keys import project_keys, service_addresses
 from discovery.reserved_keys.agents import stored_flags
 from discovery.store import Store
 from discovery.text import brief
+from discovery.traffic.hosts import Host
 from discovery.traffic.projects import ContainerService
 from discovery.traffic.reach import CONTAINER_ID
 from discovery.traffic.roles import Project, RoleRequest, Roles
@@ -56,7 +57,7 @@ class Projects(NamedTuple):
     def copies(self) -> dict[str, Copies]:
         """Return the running and stopped containers of each project. Those of a failed host count: it may return."""
         found: dict[str, Copies] = {}
-        for host in filter(None, map(self.agents.hosts.named, sorted(self.agents.hosts.names()))):
+        for host in self._hosts():
             for service in host.network.container_services:
                 namespace = namespace_in(host.network.environment, service.namespace)
                 if (service.is_in_project or service.is_apart) and is_name(namespace):
@@ -65,8 +66,7 @@ class Projects(NamedTuple):
 
     def old_hosts(self) -> list[str]:
         """Return the container hosts of the previous release. They register every project, and refuse no neighbor."""
-        hosts = filter(None, map(self.agents.hosts.named, sorted(self.agents.hosts.names())))
-        names = (host.name for host in hosts if host.network.has_private_projects)
+        names = (host.name for host in self._hosts() if host.network.has_private_projects)
         return [name for name in names if feature_levels.is_at_floor(self.agents.release(name))]
 
     def require_upgraded_hosts(self, action: str) -> None:
@@ -81,17 +81,31 @@ class Projects(NamedTuple):
         """Return what a host must know."""
         projects = self.records()
         active_hosts = {names: each for names, each in self.store.active_hosts.items() if names[0] in projects}
-        own = sorted(names for names, each in active_hosts.items() if each == host)
-        copies = self.copies() if own else {}
-        contested = [names for names in own if copies.get(names[0], {}).get(names[1], {}).keys() - {host}]
+        own = {names for names, each in active_hosts.items() if each == host}
+        for namespace, project in projects.items():  # any of their hosts may be promoted
+            own.update((namespace, name) for name in project.unconfirmed if (namespace, name) not in active_hosts)
         return Roles(
             history=self.store.history,
             revision=self.store.revision,
             is_enforced=self.is_enforced,
             projects=projects,
             active_hosts={"/".join(names): each for names, each in active_hosts.items()},
-            contested=tuple(map("/".join, contested)),
+            contested=tuple(sorted(self._on_other_hosts(host, own))),
         )
+
+    def _on_other_hosts(self, host: str, services: Collection[tuple[str, str]]) -> set[str]:
+        """Return those of some services of which another host has a container."""
+        names = {name for _, name in services}  # every host does this at each change, so it skips the others quickly
+        found = set()
+        for other in self._hosts():
+            for copy in (each for each in other.network.container_services if each.name in names):
+                namespace = namespace_in(other.network.environment, copy.namespace)
+                if other.name != host and (namespace, copy.name) in services:
+                    found.add(f"{namespace}/{copy.name}")
+        return found
+
+    def _hosts(self) -> Iterator[Host]:
+        return filter(None, map(self.agents.hosts.named, sorted(self.agents.hosts.names())))
 
     # Plans
 
@@ -121,15 +135,14 @@ class Projects(NamedTuple):
         if project is None and self.is_enforced:
             project = Project("" if request.is_stack else host)
             plan += self.put(request.namespace, project)
-        if project is None or project.host:
+        if project is None or project.host or not request.service:
             return plan
-        if request.is_replicated:
-            return plan + self._activate(request.namespace, request.service, REPLICATED)
-        is_decided = (
-            request.namespace,
-            request.service,
-        ) in self.store.active_hosts or request.service in project.unconfirmed
-        return plan if is_decided else plan + self._activate(request.namespace, request.service, host)
+        names = (request.namespace, request.service)
+        active_host = self.store.active_hosts.get(names)
+        if request.is_replicated and active_host in (None, host):  # an old file elsewhere must not undo a promotion
+            return plan + self._activate(*names, REPLICATED)
+        is_decided = active_host is not None or request.service in project.unconfirmed
+        return plan if is_decided else plan + self._activate(*names, host)
 
     def share(self, namespace: str, chosen: Mapping[str, str], default_host: str = "") -> Plan:
         """Plan to let a project span hosts. Raises Conflict.
@@ -144,31 +157,35 @@ class Projects(NamedTuple):
                 raise Conflict(f"{namespace} is shared already: to move a service, run `discovery service promote`")
             return []
         copies = services_in(self.copies().get(namespace, {}))
+        choices = {name: self._choices(namespace, name, copies[name], project) for name in copies}
         for name, host in chosen.items():
-            if host != REPLICATED and host not in copies.get(name, ()):
-                raise Conflict(f"{host} has no container of {name}.{namespace}; see `discovery project list`")
-            if host != REPLICATED and any(copy.is_replicated for copy in copies[name].values()):
-                raise Conflict(f"{name}.{namespace} has the label discovery.replicated, so every host is active")
+            if host != REPLICATED and host not in choices.get(name, ()):
+                raise Conflict(f"{name}.{namespace} cannot be active on {host}, which has no unreplicated copy of it")
 
-        active_hosts: dict[str, str | None] = {}
-        for name, hosts in copies.items():
-            default = default_host if default_host in hosts else None
-            active_hosts[name] = self._evident_host(namespace, name, hosts) or default
+        active_hosts = {}
+        for name, hosts in choices.items():
+            if len(hosts) == 1 or default_host in hosts:
+                active_hosts[name] = hosts[0] if len(hosts) == 1 else default_host
         active_hosts.update(chosen)
-        if undecided := sorted(name for name, host in active_hosts.items() if host is None):
-            places = brief(f"{name} ({', '.join(copies[name])})" for name in undecided)
+        if undecided := sorted(choices.keys() - active_hosts.keys()):
+            places = brief(f"{name} ({', '.join(choices[name])})" for name in undecided)
             raise Conflict(
-                f"{namespace} has services on several hosts: {places}. Name the host that has the data with --active "
-                f"HOST or --active {undecided[0]}=HOST, or declare replicas with --replicated {undecided[0]}"
+                f"{namespace} has or had services on several hosts: {places}. Name the host that has the data with "
+                f"--active HOST or --active {undecided[0]}=HOST, or declare replicas with --replicated {undecided[0]}"
             )
         return self._shared(namespace, active_hosts)
 
-    def _evident_host(self, namespace: str, service: str, hosts: Mapping[str, ContainerService]) -> str | None:
-        """Return the ``active_host`` that a service gets without a question, if there is one."""
-        if any(copy.is_replicated for copy in hosts.values()):
-            return REPLICATED
-        only_host = next(iter(hosts)) if len(hosts) == 1 else None
-        return self.store.active_hosts.get((namespace, service), only_host)
+    def _choices(
+        self, namespace: str, service: str, copies: Mapping[str, ContainerService], project: Project | None
+    ) -> list[str]:
+        """Return the values that a service's ``active_host`` can get when its project is shared."""
+        stored = self.store.active_hosts.get((namespace, service))
+        if stored == REPLICATED or all(copy.is_replicated for copy in copies.values()):
+            return [REPLICATED]
+        hosts = {*copies, stored}
+        if project is not None and service_addresses.find(self.store.key, namespace, service):
+            hosts.add(project.host)  # it has run the service, and `down` keeps the volumes
+        return sorted(filter(None, hosts))
 
     def _shared(self, namespace: str, active_hosts: Mapping[str, str | None]) -> Plan:
         """Plan a shared project. Its record comes last, so that no host waits, and none takes another's service."""
@@ -189,11 +206,10 @@ class Projects(NamedTuple):
         return plan
 
     def _adopted_host(self, namespace: str, service: str, copies: Mapping[str, ContainerService]) -> str | None:
-        """Like :meth:`_evident_host`, but an instance that is no container must keep its calls too."""
-        registered = {record.spec.agent.lower() for record in self.store.instances(namespace, service).values()}
-        if registered - copies.keys():
-            return self.store.active_hosts.get((namespace, service))
-        return self._evident_host(namespace, service, copies)
+        """Return a service's only host, if it has one. An instance that is no container must keep its calls too."""
+        hosts = {record.spec.agent.lower() for record in self.store.instances(namespace, service).values()}
+        choices = self._choices(namespace, service, copies, None) if hosts <= copies.keys() else []
+        return self.store.active_hosts.get((namespace, service), choices[0] if len(choices) == 1 else None)
 
     def release(self, namespace: str, host: str) -> Plan:
         """Plan to end the sharing of a project. It goes to ``host``, or else to its only one. Raises Conflict."""
@@ -203,28 +219,40 @@ class Projects(NamedTuple):
         if not host and len(hosts) > 1:
             raise Conflict(f"{namespace} has containers on {brief(hosts)}: name the host that keeps it with --host")
 
-        owner = host or next(iter(hosts), "")
-        plan = self.put(namespace, Project(owner) if owner else None)
-        for name in self.store.services(namespace):
-            instances = self.store.instances(namespace, name).values()
-            if all(CONTAINER_ID in dict(record.spec.meta) for record in instances):  # others have opted in
-                plan += self._activate(namespace, name, None)
-        return plan
+        return self.hand_over(namespace, host or next(iter(hosts), None))
 
-    def put_back(self, saved: Roles, namespaces: Collection[str]) -> Plan:
-        """Plan to restore what a host has seen of some projects, if a rebuild or a recovery has lost that."""
+    def hand_over(self, namespace: str, owner: str | None) -> Plan:
+        """Plan to give a project to one host, or to none. The others lose their calls even before they hear of it."""
+        plan: Plan = []
+        for name in self.store.services(namespace):
+            specs = [record.spec for record in self.store.instances(namespace, name).values()]
+            has_others = (namespace, name) in self.store.active_hosts or any(spec.agent != owner for spec in specs)
+            if has_others and all(CONTAINER_ID in dict(spec.meta) for spec in specs):
+                plan += self._activate(namespace, name, owner)
+        return plan + self.put(namespace, Project(owner) if owner else None)
+
+    def put_back(self, saved: Roles, namespace: str) -> Plan:
+        """Plan to restore what a host has seen of a project, if a rebuild or a recovery has lost that.
+
+        The host that has seen most wins, but not against a change since then.
+        """
         store = self.store
         if not store.has_lost(saved.revision) or saved.revision >= store.base:
             return []
+        stored_at = store.index_of_key(project_keys.PREFIX + namespace)
+        seen = (self.find(namespace) or Project()).seen if stored_at > store.base else 0
+        if seen >= saved.revision:
+            return []
+
+        outdated_until = stored_at if seen else store.base
         plan: Plan = []
         for name, host in saved.active_hosts.items():
-            namespace, _, service = name.partition("/")
+            service = name.removeprefix(f"{namespace}/")
             record = store.service(namespace, service)
-            if namespace in namespaces and (record is None or record.mod_revision <= store.base):
+            if service != name and (record is None or record.mod_revision <= outdated_until):
                 plan += self._activate(namespace, service, host)
-        for namespace in saved.projects.keys() & set(namespaces):
-            if store.index_of_key(project_keys.PREFIX + namespace) <= store.base:
-                plan += self.put(namespace, saved.projects[namespace])
+        if stored_at <= outdated_until:
+            plan += self.put(namespace, replace(saved.projects[namespace], seen=saved.revision))
         return plan
 
 

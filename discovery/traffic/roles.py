@@ -30,27 +30,30 @@ class Project(msgspec.Struct, frozen=True, omit_defaults=True):
         unconfirmed: the services that ran on several hosts before the cluster had these rules. Each counts as
             replicated until it gets an ``active_host``.
         unused_s: the Unix time since which its host has had none of its containers, or 0.
+        seen: if a host has put the record back after a rebuild, the lost revision at which it has seen it.
     """
 
     host: str = ""
     unconfirmed: tuple[str, ...] = ()
     unused_s: int = 0
+    seen: int = 0
 
     def includes(self, host: str) -> bool:
         """Return whether a host's containers of this name are part of the project."""
         return self.host in ("", host)
 
 
-class RoleRequest(msgspec.Struct, frozen=True, order=True):
+class RoleRequest(msgspec.Struct, frozen=True, order=True, omit_defaults=True):
     """A host's request for the project and the service of a container that it runs.
 
     Args:
+        service: empty for a one-off container, which is no copy of its service.
         is_replicated: the container is declared as a replica.
         is_stack: it belongs to a Swarm stack, which spans hosts by its nature.
     """
 
     namespace: str
-    service: str
+    service: str = ""
     is_replicated: bool = False
     is_stack: bool = False
 
@@ -62,7 +65,7 @@ class Roles(msgspec.Struct, frozen=True):
         is_enforced: false until the upgrade has ended. A project without a record then spans all hosts.
         projects: by namespace.
         active_hosts: those of the projects' services.
-        contested: the services that are active on this host, and have a copy on another.
+        contested: the services that have a copy on another host, and that a promotion could take from this one.
     """
 
     history: str = ""
@@ -73,7 +76,7 @@ class Roles(msgspec.Struct, frozen=True):
     contested: tuple[str, ...] = ()
 
     def of_project(self, host: str, namespace: str) -> Role:
-        """Return the role of a container that is no copy of a service, or is declared as a replica."""
+        """Return the role of a container that is no copy of a service."""
         project = self.projects.get(namespace)
         is_member = not self.is_enforced if project is None else project.includes(host)
         return "active" if is_member else "apart"
@@ -87,12 +90,14 @@ class Roles(msgspec.Struct, frozen=True):
         active_host = self.active_hosts.get(f"{namespace}/{service}", REPLICATED)
         return "active" if active_host in (REPLICATED, host) else "inactive"
 
-    def would_change(self, request: RoleRequest) -> bool:
-        """Return whether the cluster would grant a request something."""
+    def would_change(self, host: str, request: RoleRequest) -> bool:
+        """Return whether the cluster would grant a host's request something."""
         if request.namespace not in self.projects:
             return self.is_enforced
+        if not request.service:
+            return False
         if request.is_replicated and self.is_shared(request.namespace):
-            return self.active_hosts.get(f"{request.namespace}/{request.service}") != REPLICATED
+            return self.active_hosts.get(f"{request.namespace}/{request.service}", host) == host
         return self.awaits_host(request.namespace, request.service)
 
     def is_shared(self, namespace: str) -> bool:

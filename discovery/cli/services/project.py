@@ -89,7 +89,7 @@ def share(
     listing = options.read(client, PATH, consistency="strong")
     found = _find(listing, name)
     if found is not None and found["hosts"] and not found["is_shared"]:
-        lines = [f"These containers will be one project, and reach each other: {brief(found['hosts'])}"]
+        lines = [f"The containers on these hosts will be one project, and reach each other: {brief(found['hosts'])}"]
         _confirm([*lines, *_services(listing, name)], f"share {name}", yes)
     output.require_success(client.write("PUT", http.path("projects", name), body))
 

@@ -38,7 +38,8 @@ class HostRoles(msgspec.Struct, frozen=True):
         names = compose.registered_as(labels, self.environment)
         if names is None:
             return "active"
-        if compose.is_one_off(labels) or compose.is_replicated(labels):
+        is_first_replica = compose.is_replicated(labels) and self.cluster.awaits_host(*names)
+        if compose.is_one_off(labels) or is_first_replica:
             return self.cluster.of_project(self.host, names[0])
         role = self.cluster.of_service(self.host, *names)
         return "waiting" if role == "active" and "/".join(names) in self.doubted else role
@@ -49,12 +50,13 @@ class HostRoles(msgspec.Struct, frozen=True):
         return is_contested or self.of(labels) in ("inactive", "waiting")
 
     def request_for(self, labels: Mapping[str, str]) -> RoleRequest | None:
-        """Return what to ask the cluster for a running container. A one-off container asks for nothing."""
+        """Return what to ask the cluster for a running container."""
         names = compose.registered_as(labels, self.environment)
-        if names is None or compose.is_one_off(labels):
+        if names is None:
             return None
-        request = RoleRequest(*names, compose.is_replicated(labels), is_stack=compose.STACK in labels)
-        return request if self.cluster.would_change(request) else None
+        service = "" if compose.is_one_off(labels) else names[1]
+        request = RoleRequest(names[0], service, compose.is_replicated(labels), is_stack=compose.STACK in labels)
+        return request if self.cluster.would_change(self.host, request) else None
 
     def reported(self, services: Iterable[ContainerService]) -> Iterator[ContainerService]:
         """Yield services as the cluster gets them. Those of a project that is not this host's have no names."""

@@ -50,7 +50,7 @@ def _check_service(service: Mapping[str, Any], failed: Collection[str]) -> Itera
             state = (
                 "gets no calls, but its own work goes on"
                 if copy["status"]
-                else "is stopped, and still hides the name there"
+                else "is not registered, but hides the name there"
             )
             what = f"has an inactive copy of {name}, whose active host is {active_host}. The copy {state}"
             yield Finding("problem", host, what, copies.ways_out(service["namespace"], service["name"], host))
@@ -58,13 +58,19 @@ def _check_service(service: Mapping[str, Any], failed: Collection[str]) -> Itera
 
 def check_apart(facts: ClusterFacts) -> Iterator[Finding]:
     """Report the containers that only have the name of another host's project. That may be intended."""
+    members = {agent["name"] for agent in facts.agents}
     for project in (facts.projects or {}).get("projects", ()):
-        if project["host"] and (others := [host for host in project["hosts"] if host != project["host"]]):
-            what = (
-                f"keeps the project {project['name']} on {project['host']}, so the containers of that name on "
-                f"{brief(others)} are not registered, and share nothing with it"
-            )
-            yield Finding("advice", "", what, copies.apart_remedy(project["name"]))
+        name, owner = project["name"], project["host"]
+        others = [host for host in project["hosts"] if host != owner]
+        if not (owner and others):
+            continue
+        what = f"keeps the project {name} for {owner}, so its containers on {brief(others)} are not registered"
+        move = f"to move the project there, run `discovery project release {name}`"
+        if members and owner not in members:
+            yield Finding("problem", "", f"{what}, although {owner} is no longer a member", move)
+        else:
+            remedy = copies.apart_remedy(name)
+            yield Finding("advice", "", what, remedy if owner in project["hosts"] else f"{move}; {remedy}")
 
 
 def check_network_names(facts: ClusterFacts) -> Iterator[Finding]:

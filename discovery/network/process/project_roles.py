@@ -89,7 +89,8 @@ class ProjectRoles:
     async def _ask(self) -> None:
         requests = sorted(self._wanted)[: limits.HOST_CONTAINER_SERVICES_MAX]
         known = self.saved.value.cluster
-        body = msgspec.to_builtins({"requests": requests, "saved": known if known.projects else None})
+        saved = known if self._has_new_history else None
+        body = msgspec.to_builtins({"requests": requests, "saved": saved})
         try:
             target = path("agents", self.saved.value.host, "roles")
             response = await self._client.send("PUT", target, body=body, timeout_s=TIMEOUT_S)
@@ -100,12 +101,17 @@ class ProjectRoles:
             self._error = str(error)
         else:
             self._error = ""
-            self._has_new_history = False
+            if saved is None and known.projects and current.history != known.history:
+                self.offer(current)  # which asks again
+                return
+            self._has_new_history &= saved is None
             if current.history != self.saved.value.cluster.history or current.revision >= self._revision:
                 self._adopt(current)
             self.saved.set(replace(self.saved.value, doubted=()))
-        cluster = self.saved.value.cluster
-        self._sent = set(filter(cluster.would_change, self._wanted.intersection(requests)))
+        roles = self.saved.value
+        self._sent = {
+            each for each in self._wanted.intersection(requests) if roles.cluster.would_change(roles.host, each)
+        }
         self._on_change()
 
     def _adopt(self, cluster: Roles) -> None:

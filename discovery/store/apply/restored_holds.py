@@ -55,18 +55,27 @@ def keep_active_hosts(old: Tables, fresh: Tables, after: int) -> None:
     Args:
         after: only those that have changed after this revision do so.
     """
+    backup_keys = {key: fresh.keys.records[key] for key in fresh.keys.with_prefix(project_keys.PREFIX)}
     for key in old.keys.with_prefix(project_keys.PREFIX):
         record = old.keys.records[key]
         if record.mod_revision > after:
             _put_key(fresh, key, record.value)
 
-    for (namespace, name), host in sorted(old.catalog.active_hosts.items()):
+    kept: dict[tuple[str, str], str | None] = {}
+    for namespace, name in fresh.catalog.active_hosts:
+        project = project_keys.find(fresh.keys.records.get, namespace)
+        saved = project_keys.find(backup_keys.get, namespace)
+        if project and saved and project.host not in ("", saved.host):  # it has been released since
+            kept[namespace, name] = None
+    for (namespace, name), host in old.catalog.active_hosts.items():
         current = old.catalog.namespaces[namespace].services[name].record
-        if current is None or current.mod_revision <= after:
-            continue
+        if current is not None and current.mod_revision > after:
+            kept[namespace, name] = host
+
+    for namespace, name in sorted(kept):
         state = fresh.catalog.find(namespace, name)
         settings = Service(namespace, name) if state is None or state.record is None else state.record.spec
-        settings = replace(settings, active_host=host)
+        settings = replace(settings, active_host=kept[namespace, name])
         fresh.catalog.put_service(ServiceRecord(settings, fresh.revision, fresh.revision, version=1))
         for id in [] if state is None else sorted(state.instances):
             _hold_instance(fresh, (namespace, name, id), intents.find(fresh, (namespace, name, id)))

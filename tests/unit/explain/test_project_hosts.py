@@ -8,12 +8,14 @@ import pytest
 from msgspec.structs import replace
 
 from discovery import limits
-from discovery.command import Deregister, Put, Revoke
+from discovery.command import Deregister, Put, Revoke, Stage, Switch
 from discovery.model import Instance
 from discovery.node import project_keeper
 from discovery.registry.agent_directory import AgentDirectory
 from discovery.registry.projects import Projects
+from discovery.reserved_keys import service_addresses
 from discovery.reserved_keys.agents import SETTINGS_KEY, ClusterSettings, liveness_key
+from discovery.store import Store
 from discovery.traffic import reach
 from discovery.traffic.projects import CallerGroup, ContainerService, PrivateContainer
 from discovery.traffic.roles import Project, Roles
@@ -218,6 +220,7 @@ async def test_upgrade_keeps_all_copies_until_each_service_is_confirmed(site):
 
     assert (await ask(site, "h2", "db")).active_hosts == {"shop/cache": "h1"}
     assert served(site) == ["h1", "h2"]
+    assert state(site).roles("h2").contested == ("shop/db",)
     [problem] = await about_shop(site)
     await site.text(*command_in(problem, "--replicated"))
     assert await about_shop(site) == []
@@ -252,3 +255,85 @@ async def test_service_outside_the_projects_opts_in(site):
     await site.text("service", "promote", "db.shop", "--host", "h2")
 
     assert served(site) == ["h2"]
+
+
+async def test_label_on_another_host_does_not_undo_a_promotion(two_databases):
+    await ask(two_databases, "h2", "db", is_replicated=True)
+    assert served(two_databases) == ["h1"]
+
+    await ask(two_databases, "h1", "db", is_replicated=True)
+    assert served(two_databases) == ["h1", "h2"]
+
+
+async def test_one_off_container_gets_a_new_project_but_no_service(shop):
+    await shop.client.request("PUT", "/api/v1/agents/h1/roles", {"requests": [{"namespace": "shop"}]})
+
+    assert state(shop).find("shop") == Project("h1")
+    assert state(shop).roles("h1").active_hosts == {}
+
+
+async def test_share_asks_for_a_service_that_is_down_on_the_projects_host(shop):
+    await ask(shop, "h1", "db")
+    address = msgspec.json.encode(service_addresses.AddressRecord("10.210.255.1"))
+    shop.registry.apply(Put(service_addresses.key("shop", "db"), address))
+    await shop.add([with_services(1), with_services(2, "db", is_apart=True)])
+
+    assert "db (h1, h2)" in (await shop.text("project", "share", "shop", "--yes", code=1)).stderr
+    await shop.text("project", "share", "shop", "--yes", "--active", "h1")
+
+    assert state(shop).roles("h2").of_service("h2", "shop", "db") == "inactive"
+
+
+async def test_project_of_a_former_member_is_a_problem_until_it_is_released(shop):
+    await ask(shop, "gone", "db")
+    await shop.add([with_services(2, "db", is_apart=True)])
+    [problem] = await about_shop(shop)
+
+    await shop.text(*command_in(problem, "release"))
+
+    assert problem["kind"] == "problem"
+    assert state(shop).find("shop") == Project("h2")
+
+
+def restore(registry, backup):
+    registry.apply(Stage(1, 0, b"".join(backup.content()), force=True))
+    assert registry.apply(Switch(1, 1, "restored", backup.head.revision, 10, force=True)).changed
+
+
+@pytest.mark.parametrize("keeper", ["h1", "h2"])
+async def test_release_leaves_only_the_copy_of_one_host_also_after_a_restore(two_databases, keeper):
+    backup = two_databases.registry.store.snapshot()
+
+    await two_databases.text("project", "release", "shop", "--host", keeper, "--yes")
+    assert served(two_databases) == [keeper]
+
+    restore(two_databases.registry, backup)
+    assert served(two_databases) == [keeper]
+
+
+async def test_restore_leaves_a_project_with_the_host_that_has_got_it_since(two_databases):
+    backup = two_databases.registry.store.snapshot()
+    await two_databases.add([with_services(1), with_services(2)])
+    await two_databases.text("project", "release", "shop")
+    await ask(two_databases, "h3", "db")
+
+    restore(two_databases.registry, backup)
+
+    assert state(two_databases).roles("h3").of_service("h3", "shop", "db") == "active"
+
+
+@pytest.mark.parametrize("order", [(0, 1), (1, 0)])
+async def test_rebuild_gets_the_last_promotion_that_any_host_has_seen(two_databases, order):
+    registry = two_databases.registry
+    backup = registry.store.snapshot()
+    seen = []
+    for name in ("h2", "h1"):
+        await two_databases.text("service", "promote", "db.shop", "--host", name)
+        seen.append(state(two_databases).roles(name))
+    registry.store = Store()
+    restore(registry, backup)
+
+    for index in order:
+        body = msgspec.json.encode({"saved": seen[index]})
+        assert (await two_databases.client.request("PUT", "/api/v1/agents/h1/roles", body)).status == 200
+        assert served(two_databases) == (["h2"] if index == 0 == order[0] else ["h1"])

@@ -43,7 +43,10 @@ def container(name, number, pid=7):
     [
         (labels("db.shop"), "inactive", False),
         (labels("db.shop", oneoff="True"), "active", False),
-        (labels("db.shop", replicated="true"), "active", True),
+        (labels("db.shop", replicated="true"), "inactive", False),
+        (labels("cache.shop", replicated="true"), "active", True),
+        (labels("new.shop", replicated="true"), "active", True),
+        (labels("new.shop", oneoff="True"), "active", False),
         (labels("db.shop", replicated="maybe"), "inactive", False),
         (labels("cache.shop"), "active", False),
         (labels("web.shop"), "active", False),
@@ -52,7 +55,7 @@ def container(name, number, pid=7):
         (labels("db.mine"), "active", False),
         (labels("db.theirs", replicated="true"), "apart", False),
         (labels("db.unknown"), "apart", True),
-        (labels("db.unknown", oneoff="True"), "apart", False),
+        (labels("db.unknown", oneoff="True"), "apart", True),
         ({}, "active", False),
     ],
 )
