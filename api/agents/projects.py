@@ -144,7 +144,8 @@ async def share(call: Call) -> web.StreamResponse:
 
     def plan(projects: Projects) -> Plan:
         _require_upgrade(projects, f"share {name}")
-        return projects.share(name, chosen, fields.get("default_host", ""))
+        commands = projects.share(name, chosen, fields.get("default_host", ""))
+        return [] if fields.get("dry_run") else commands
 
     await _apply(call, plan)
     return call.responses.build(204, None, JSON, ALREADY_VISIBLE)
@@ -235,6 +236,7 @@ SHARE: Final = Body(
             map_of(_HOST, limits.HOST_CONTAINER_SERVICES_MAX), "By service: a host, or * for replicas"
         ),
         "default_host": Field(_HOST, "The active host of the other services that are on it and on another host"),
+        "dry_run": Field(FLAG, "Only check the request"),
     }
 )
 _REQUEST: Final = Body(

@@ -6,7 +6,6 @@ from collections.abc import Collection
 from typing import Final
 
 from discovery.api.request.context import Call
-from discovery.api.schema import codec
 from discovery.errors import Conflict
 from discovery.model import REPLICATED, Service
 from discovery.registry.agent_contacts import Lag, NodeRegistry
@@ -49,12 +48,15 @@ async def check_change(call: Call, spec: Service, if_revision: int | None) -> No
         others = brief(sorted(hosts - {""})) or "no host"
         raise Conflict(f"{spec.active_host} has no instance of {name}, which is on {others}: start one there first")
 
+    if call.flag("force"):
+        return
+    if before in registered and spec.active_host not in registered:
+        raise Conflict(f"{name} runs on {before}, but not on {spec.active_host}: start it there first, or add --force")
     former = hosts if before in (None, REPLICATED) else {str(before)}
-    if not call.flag("force") and (silent := await _unreachable(call, former - {spec.active_host})):
+    if silent := await _unreachable(call, former - {spec.active_host}):
         raise Conflict(
             f"{brief(silent)} cannot be reached, so the neighbors of {name} there can call it until that host hears "
-            "of the change. Make sure that it is down, and repeat this with --force",
-            (codec.field_error("force", "must be true while the former host cannot be reached"),),
+            "of the change. Make sure that it is down, and repeat this with --force"
         )
 
 

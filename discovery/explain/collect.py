@@ -181,9 +181,10 @@ class Collector:
             return
         environment = self._environment()
         member = next((each["meta"][PROJECT] for each in facts.caller_instances if PROJECT in each["meta"]), "")
-        if is_bare and member:
+        project = member.partition(".")[2] or self._project_of_unregistered_caller()
+        if is_bare and project:
             facts.is_bare_in_project = True
-            found = target.of_service(member.partition(".")[2], found.service, facts.zone)
+            found = target.of_service(project, found.service, facts.zone)
         names = facts.fleet.hosts.container_names(environment).by_project
         services = names.get(found.namespace.encode(), {}).get(found.service.encode(), set())
         if services and found.service.encode() not in services:
@@ -194,6 +195,12 @@ class Collector:
         namespace = found.namespace if is_exact else self._namespace_in(environment, found.namespace, found.service)
         facts.environment = "" if namespace == found.namespace else environment
         facts.target = replace(found, namespace=namespace)
+
+    def _project_of_unregistered_caller(self) -> str:
+        """Return the project of a caller that is stopped or apart, or an empty string."""
+        listed = (each for host in self._facts.fleet.callers for each in host.network.container_services)
+        names = {f"{each.namespace}/{each.name}" for each in listed if each.is_in_project or each.is_apart}
+        return self._facts.caller.partition("/")[0] if self._facts.caller in names else ""
 
     def _place_caller(self) -> None:
         """Set the viewpoint: that of the caller that the user has named, or else that of this host."""

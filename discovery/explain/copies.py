@@ -27,24 +27,23 @@ def describe(service: Mapping[str, Any]) -> str:
     return ", ".join(described) or "none"
 
 
-def inactive_hosts(service: Mapping[str, Any]) -> list[str]:
-    """Return the hosts whose copies of a service get no calls, because another host is active."""
-    return [copy["host"] for copy in service["copies"] if copy["role"] in ("inactive", "standby")]
-
-
-def ways_out(namespace: str, service: str, host: str) -> str:
-    """Return the three things that an operator can do with an inactive copy."""
+def ways_out(namespace: str, service: str, host: str, *, has_active_copy: bool) -> str:
+    """Return what an operator can do with an inactive copy. The last one that runs is rarely a mistake."""
     name = f"{service}.{namespace}"
+    promote = f"`discovery service promote {name} --host {host}`"
+    if not has_active_copy:
+        return f"start it on the active host or, if the copy on {host} has the data and takes writes, run {promote}"
     return (
         f"if it was started by mistake, run `docker compose rm --stop --force {service}` in its directory on {host}; "
-        f"to give it the calls, run `discovery service promote {name} --host {host}`; "
+        f"to give it the calls, run {promote}; "
         f"if every copy should get calls, run `discovery service set {name} --replicated`"
     )
 
 
-def apart_remedy(namespace: str) -> str:
-    """Return what to do about containers that only have the name of a project."""
+def apart_remedy(namespace: str, host: str) -> str:
+    """Return what to do about a host's containers that only have the name of a project."""
     return (
         f"if they should be one project, run `discovery project share {namespace}`; "
+        f"if it has moved, run `discovery project release {namespace} --host {host}`; "
         "otherwise, one of them needs another name (`docker compose -p NAME`, which starts with new volumes)"
     )

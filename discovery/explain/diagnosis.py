@@ -552,8 +552,10 @@ def _about_instances(facts: Facts, reports: list[InstanceReport], resolves: bool
         remedy = remedy.format(instance=f"{facts.target.path}/{first.id}", consul_id=consul_id)
         instance = next(each for each in facts.instances if each["id"] == first.id)
         if cause == "inactive":
-            ways = copies.ways_out(instance["namespace"], instance["service"], instance.get("host") or "HOST")
-            remedy = f"{copies.STILL_RUNS} Unless it is a standby: {ways}."
+            names = (instance["namespace"], instance["service"], instance.get("host") or "HOST")
+            if instance["priority"] and instances.has_active(facts):
+                continue  # a standby
+            remedy = f"Remedy: {copies.ways_out(*names, has_active_copy=instances.has_active(facts))}."
         elif kinds := [kind for kind in instance.get("holds", ()) if kind != "weight"]:
             remedy = "Run: " + " && ".join(holds.end_command(kind, instance) for kind in kinds)
         elif cause == "not_ready" and has_none_in_dns and instances.is_tracked(instance):

@@ -312,6 +312,11 @@ def _why_set_not_ready(instance: Json) -> str:
     return f"{_describe_container(instance)}, whose HEALTHCHECK or check label is not passing"
 
 
+def has_active(facts: Facts) -> bool:
+    """Return whether a service may have an instance that is not inactive."""
+    return not (facts.instances_complete and all(each.get("inactive") for each in facts.instances))
+
+
 def is_tracked(instance: Json) -> bool:
     """Return whether the container tracker has registered an instance."""
     return CONTAINER_ID in instance["meta"] and "container.engine" in instance["meta"]

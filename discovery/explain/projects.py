@@ -13,6 +13,7 @@ from typing import Final, Literal, NamedTuple
 from discovery.client.instance import Instance
 from discovery.explain import calls, copies, instances, obstacles
 from discovery.explain.facts import Facts, Finding, Json
+from discovery.model import REPLICATED
 from discovery.naming.environments import namespace_in
 from discovery.text import brief
 from discovery.traffic import projects, reach
@@ -63,9 +64,15 @@ def diagnose(facts: Facts) -> Iterator[Finding]:
     if facts.environment:
         message = f"In the environment {facts.environment}, this name means {target.path}."
         yield Finding("note", "environment_name", message, "The other commands and the API need that namespace.")
+    active_host = (facts.service or {}).get("active_host")
+    if active_host not in (None, REPLICATED) and not instances.has_active(facts):
+        message = f"Only the instances on the active host {active_host} get calls, and it has none."
+        yield Finding("error", "active_host", message, "Start one there, or move it with discovery service promote.")
     if apart := _apart_hosts(facts, target.namespace):
         message = f"The containers of {target.namespace} on {brief(apart)} are not part of that project."
-        yield Finding("warning", "project_apart", message, f"Remedy: {copies.apart_remedy(target.namespace)}.")
+        yield Finding(
+            "warning", "project_apart", message, f"Remedy: {copies.apart_remedy(target.namespace, apart[0])}."
+        )
     private = next(filter(None, map(_private, facts.instances)), None)
     if private is not None and not is_asked(facts):
         yield _about_privacy(facts, private)
@@ -100,7 +107,9 @@ def diagnose_call(facts: Facts, resolves: bool | None) -> tuple[CallReport, list
     project = facts.caller.partition("/")[0]
     if not callers and (apart := _apart_hosts(facts, project)):
         message = f"The containers of {project} on {brief(apart)} are not part of that project, and cannot call it."
-        findings.append(Finding("error", "project_apart", message, f"Remedy: {copies.apart_remedy(project)}."))
+        findings.append(
+            Finding("error", "project_apart", message, f"Remedy: {copies.apart_remedy(project, apart[0])}.")
+        )
     elif not callers:
         message = f"No instance of {facts.caller} runs on a known host, and no host has that name."
         guesses = facts.absent_callers.get(facts.caller)
@@ -183,14 +192,14 @@ def _about_neighbor(facts: Facts, host: Host, group: CallerGroup) -> Finding | N
     remedy = f"To follow health, maintenance and deployments, call {target.service}.{group.project}."
     if not facts.is_bare_in_project:
         remedy = f"Rename the network {group.project}, whose name hides that of the project."
-    start = f"On {host.name}, the engine answers {target.typed} itself"
+    start = f"On {host.name}, the engine answers that name itself"
     agents = facts.fleet.hosts.viewpoint(host).agents
     neighbors = [each for each in facts.instances if each.get("host") in agents and instances.is_tracked(each)]
     if not neighbors:
         return Finding("error", "bare_name", f"{start}, and this host's container does not run.", remedy)
     names = brief(f"{each['meta'].get('container.name', each['id'])} ({each['status']})" for each in neighbors)
     if any(each.get("inactive") for each in neighbors):
-        ways = copies.ways_out(target.namespace, target.service, host.name)
+        ways = copies.ways_out(target.namespace, target.service, host.name, has_active_copy=instances.has_active(facts))
         return Finding(
             "error", "inactive", f"{start}, with an inactive copy, which refuses the caller.", f"Remedy: {ways}."
         )

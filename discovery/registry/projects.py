@@ -154,11 +154,16 @@ class Projects(NamedTuple):
         project = self.find(namespace)
         if project is not None and not project.host:
             if any(self.store.active_hosts.get((namespace, name)) != host for name, host in chosen.items()):
-                raise Conflict(f"{namespace} is shared already: to move a service, run `discovery service promote`")
+                remedy = "use `discovery service promote`, or `discovery service set --replicated`"
+                raise Conflict(f"{namespace} is shared already: {remedy}")
             return []
         copies = services_in(self.copies().get(namespace, {}))
         choices = {name: self._choices(namespace, name, copies[name], project) for name in copies}
+        if default_host and not any(default_host in hosts for hosts in choices.values()):
+            raise Conflict(f"{default_host} has no unreplicated service of {namespace}; see `discovery project list`")
         for name, host in chosen.items():
+            if copies and name not in copies:
+                raise Conflict(f"no host has a container of {name}.{namespace}; see `discovery project list`")
             if host != REPLICATED and host not in choices.get(name, ()):
                 raise Conflict(f"{name}.{namespace} cannot be active on {host}, which has no unreplicated copy of it")
 

@@ -212,6 +212,7 @@ def test_project_spans_hosts_and_stays_private(tmp_path):
             host.run("echo nameserver 127.0.0.53 >/etc/resolv.conf")  # nothing listens there
         n1.set_up("discovery init --container-network")
         worker.set_up(join_edge)
+        n1.run("discovery project share shop")
         for host in (n1, worker):
             host.engine.make_network("shared", "172.29.0.0/24")
         start(n1, "db", "unrelated")

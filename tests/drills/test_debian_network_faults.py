@@ -70,6 +70,7 @@ def cluster(tmp_path_factory):
             import_images(host)
         hosts[1].output(f"mount --mkdir -t tmpfs -o size=256m,mode=700 tmpfs {DATA}")
         set_up("discovery init --systemd --container-network", hosts[:1], hosts[1:])
+        hosts[0].output("discovery project share shop --replicated client")
         for host in hosts:
             host.output(f"{host.engine} network create shop_default")
             start(host, "client", member("shop", "client"))

@@ -189,6 +189,13 @@ def test_cut_off_host_serves_its_projects_after_a_reboot(hosts):
             each.up(n3)
             each.container(n3, "caller").wait_for(f"db.{each.name}", f"db.{each.name}@n3")
 
+        shared.up(n1, "db")
+        finding(n1, "problem", "inactive copy of db.kiosk")
+        for host in (n1, n3):
+            n1.output(f"discovery service promote db.kiosk --host {host.name}")
+        shared.compose(n1, "rm --stop --force db")
+        wait_until_healthy(n3)
+
         n3.network.isolate(n3.number)
         try:
             n3.reboot()

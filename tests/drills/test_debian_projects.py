@@ -366,7 +366,7 @@ def test_samenet_admits_no_caller_from_another_network(hosts, networks):
 def test_two_projects_with_one_name_keep_their_own_database(hosts):
     n1, _, n3 = hosts
     services = {"web": stand_in(), "db": stand_in(volumes=["data:/data"])}
-    with project("shop", services, volumes={"data": {}}) as shop, contextlib.ExitStack() as stack:
+    with project("twins", services, share=False, volumes={"data": {}}) as shop, contextlib.ExitStack() as stack:
         results = {}
         for host in (n1, n3):
             shop.up(host)
@@ -378,21 +378,17 @@ def test_two_projects_with_one_name_keep_their_own_database(hosts):
         for host in (n1, n3):
             web = shop.container(host, "web")
             shop.compose(host, "restart db")
-            web.wait_for("db", f"db.shop@{host.name}")
+            web.wait_for("db", f"db.twins@{host.name}")
             shop.compose(host, "up -d --no-deps --force-recreate db")
-            web.wait_for("db", f"db.shop@{host.name}")
+            web.wait_for("db", f"db.twins@{host.name}")
             shop.compose(host, "stop db")
             throughout(lambda: not answers(web.call("db")), STOPPED_S, "no answer")  # noqa: B023
             shop.compose(host, "start db")
-            web.wait_for("db", f"db.shop@{host.name}")
+            web.wait_for("db", f"db.twins@{host.name}")
         stack.close()
 
         for (host, _), counter in results.items():
-            assert answers(counter) == {f"db.shop@{host.name}"}
-        report = r"(?m)^(problem|advice) .* volumes on several hosts.*shop/db.*"
-        line = eventually(lambda: re.search(report, n1.shell("discovery status").stdout), TIMEOUT_S, "the report")[0]
-        assert "n1" in line
-        assert "n3" in line
+            assert answers(counter) == {f"db.twins@{host.name}"}
 
 
 def test_commands_of_the_guide_let_other_projects_in(hosts):

@@ -33,8 +33,8 @@ TOKEN_HINT: Final = (
     "On a node's host, DATA_DIR/operator-token is valid for that node"
 )
 PERMISSION_HINT: Final = (
-    "`discovery whoami` shows the token in use. On a node, `discovery tokens create NAME --allow RULE` creates "
-    "another; pass it with --token-file"
+    "`discovery whoami` shows the token in use. Run this on a node, or create another token there with "
+    "`discovery tokens create NAME --allow RULE`, and pass it with --token-file"
 )
 _SHOWN_BY: Final = {
     **dict.fromkeys(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
@@ -23,7 +24,7 @@ PATH: Final = http.path("projects")
 def _namespace(ctx: click.Context, param: click.Parameter, text: str) -> str:
     """Return the namespace of a project, which the user may write as Compose does."""
     namespace = compose.dns_name(text)
-    if not is_name(namespace) or "." in text or "/" in text:
+    if not re.fullmatch(r"[\w-]+", text, re.ASCII) or not is_name(namespace):
         raise click.BadParameter(f"{text!r} is not the name of a project; `discovery project list` shows those")
     return namespace
 
@@ -89,15 +90,18 @@ def share(
     listing = options.read(client, PATH, consistency="strong")
     found = _find(listing, name)
     if found is not None and found["hosts"] and not found["is_shared"]:
+        output.require_success(client.write("PUT", http.path("projects", name), body | {"dry_run": True}))
         lines = [f"The containers on these hosts will be one project, and reach each other: {brief(found['hosts'])}"]
         _confirm([*lines, *_services(listing, name)], f"share {name}", yes)
     output.require_success(client.write("PUT", http.path("projects", name), body))
 
     listing = options.read(client, PATH, consistency="strong")
-    output.show({"shared": name}, "\n".join([f"{name} is shared", *_services(listing, name)]), as_json)
+    services = [each for each in listing["services"] if each["namespace"] == name]
+    modes = [f"  {each['name']}: {copies.mode(each)}" for each in services]  # the hosts report their roles later
+    output.show({"shared": name}, "\n".join([f"{name} is shared", *modes]), as_json)
     if found is None:
         _hint_at_similar(name, [each["name"] for each in listing["projects"]])
-    if any(copies.inactive_hosts(each) for each in listing["services"] if each["namespace"] == name):
+    if any(len(each["copies"]) > 1 and each["active_host"] != REPLICATED for each in services):
         output.note(copies.STILL_RUNS)
 
 

@@ -230,6 +230,8 @@ def set_(
         view = _await_address(client, target, view)
     _print(view, as_json)
     output.print_notes(view)
+    if replicated and not before:
+        output.warn(f"{target} did not exist. If you meant another service, run `discovery service delete {target}`")
     if values["allow_from"]:
         _note_lost_callers(target, before.get("allow_from", []), view.get("allow_from", []))
 
@@ -332,7 +334,9 @@ def split_(
 @service.command()
 @_service_options
 @click.option("--host", required=True, help="The host whose instances get the calls from now on")
-@click.option("--force", is_flag=True, help="Go ahead although the former host cannot be reached")
+@click.option(
+    "--force", is_flag=True, help="Go ahead although the former host cannot be reached, or the copy does not run"
+)
 @options.if_revision
 @options.client
 def promote(
@@ -351,11 +355,12 @@ def promote(
         raise click.UsageError(
             f"--host must name one host; for replicas, run `discovery service set {target} --replicated`"
         )
-    before, view = _update(client, target, {"active_host": host}, (), if_revision, None, force=force)
+    listing.hint_if_unknown(client, target)
+    before, view = _update(client, target, {"active_host": host}, (), if_revision, None, may_create=False, force=force)
     output.show(view, f"{target} is active on {host}", as_json)
     if not view["ready"]:
         output.warn(f"no instance on {host} is ready, so calls fail; see `discovery explain {target}`")
-    if before.get("active_host") != host and (before.get("active_host") or view["instances"] > view["ready"]):
+    if before.get("active_host") != host and (force or view["instances"] > view["ready"]):
         output.note(copies.STILL_RUNS)
         if force:
             output.note("On a host that cannot be reached, its neighbors can call it until that host hears of this.")
@@ -378,7 +383,10 @@ def _update(
         response = client.get(f"{path}?consistency=strong")
         current = {} if response.status == HTTPStatus.NOT_FOUND else output.require_success(response).json()
         if not (current or may_create):
-            output.fail(f"{target} does not exist", hint="correct the name, or add --force before its first instance")
+            hint = "correct the name" + (
+                ", or add --force before its first instance" if "allow_from" in changes else ""
+            )
+            output.fail(f"{target} does not exist", hint=hint)
         if current and not current.keys() >= _SHOWN_BY_EVERY_SERVER.union(changes):
             output.fail(f"{response.server} is too old to show all settings of {target}", hint="upgrade that server")
         if "aliases" in changes and {"aliases", "all"}.isdisjoint(removed):

@@ -36,24 +36,22 @@ def _check_service(service: Mapping[str, Any], failed: Collection[str]) -> Itera
         host = copy["host"]
         if host in failed or copy["role"] not in ("inactive", "standby"):
             continue
+        remedy = copies.ways_out(service["namespace"], service["name"], host, has_active_copy=is_running)
         if not host:
             what = (
                 f"has instances of {name} without a host, which get no calls because {active_host} is its active host"
             )
             yield Finding("problem", "", what, "register them with the name of their host")
-        elif copy["role"] == "standby" and not is_running:
-            what = f"has a standby of {name}, which gets no calls although none runs on the active host {active_host}"
-            promote = f"discovery service promote {name} --host {host}"
-            remedy = f"start it there, or make the standby a primary and run `{promote}`"
+        elif not is_running:
+            kind = "a standby" if copy["role"] == "standby" else "an inactive copy"
+            what = f"has {kind} of {name}, which gets no calls although none runs on the active host {active_host}"
             yield Finding("problem", host, what, remedy)
         elif copy["role"] == "inactive":
             state = (
-                "gets no calls, but its own work goes on"
-                if copy["status"]
-                else "is not registered, but hides the name there"
+                "gets no calls, but its own work goes on" if copy["status"] else "is not registered, but hides the name"
             )
             what = f"has an inactive copy of {name}, whose active host is {active_host}. The copy {state}"
-            yield Finding("problem", host, what, copies.ways_out(service["namespace"], service["name"], host))
+            yield Finding("problem", host, what, remedy)
 
 
 def check_apart(facts: ClusterFacts) -> Iterator[Finding]:
@@ -65,12 +63,11 @@ def check_apart(facts: ClusterFacts) -> Iterator[Finding]:
         if not (owner and others):
             continue
         what = f"keeps the project {name} for {owner}, so its containers on {brief(others)} are not registered"
-        move = f"to move the project there, run `discovery project release {name}`"
         if members and owner not in members:
-            yield Finding("problem", "", f"{what}, although {owner} is no longer a member", move)
+            remedy = f"run `discovery project release {name} --host {others[0]}`"
+            yield Finding("problem", "", f"{what}, although {owner} is no longer a member", remedy)
         else:
-            remedy = copies.apart_remedy(name)
-            yield Finding("advice", "", what, remedy if owner in project["hosts"] else f"{move}; {remedy}")
+            yield Finding("advice", "", what, copies.apart_remedy(name, others[0]))
 
 
 def check_network_names(facts: ClusterFacts) -> Iterator[Finding]:

@@ -23,6 +23,7 @@ PORT: Final = 8000
 """A port that no image exposes."""
 REPLICAS: Final = {"discovery.replicated": "true"}
 """The labels of a service that gets calls on several hosts."""
+_CONFIG: Final = "/etc/discovery/discovery.toml"
 REFUSED: Final = f"{ERROR}Connection refused"
 CALLS: Final = 20  # two replicas miss each other once in 500,000 rounds, and the round is then repeated
 
@@ -102,14 +103,14 @@ class Project:
         if host not in self._hosts:
             host.write(f"{self._directory}/compose.yaml", json.dumps(self._file, indent=2))
             self._hosts.add(host)
-            if self._share:
+            if self._share and _has_discovery(host):
                 host.first.output(f"discovery project share {self._namespace(host)} --yes")
         variables = f"HOST={host.name} VERSION={version} {self.variables.get(host, '')}"
         return host.output(f"cd {self._directory}; {variables} docker compose {arguments}")
 
     def up(self, host: Host, *services: str, version: str = "") -> None:
         """Start or redeploy some services on a host, or all of them."""
-        if self._replicate:
+        if self._replicate and _has_discovery(host):
             namespace = self._namespace(host)
             for service in services or self._file["services"]:
                 if self._first_hosts.setdefault((namespace, service), host) is not host:
@@ -117,7 +118,7 @@ class Project:
         self.compose(host, f"up -d --no-deps {' '.join(services)}", version)
 
     def _namespace(self, host: Host) -> str:
-        settings = tomllib.loads(host.output("cat /etc/discovery/discovery.toml"))
+        settings = tomllib.loads(host.output(f"cat {_CONFIG}"))
         return namespace_in(settings.get("containers", {}).get("environment", ""), dns_name(self.name))
 
     def container(self, host: Host, service: str) -> Container:
@@ -130,6 +131,10 @@ class Project:
         """Remove the containers, networks and volumes from all hosts."""
         for host in self._hosts:
             self.compose(host, "down --volumes --timeout 1")
+
+
+def _has_discovery(host: Host) -> bool:
+    return host.shell(f"test -e {_CONFIG}").returncode == 0
 
 
 @contextlib.contextmanager

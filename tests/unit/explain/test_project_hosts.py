@@ -96,9 +96,10 @@ async def test_status_and_explain_print_the_command_that_shares(shop):
     await shop.add([with_services(1, "db"), with_services(2, "web", is_apart=True)], copy("db", 1))
 
     [advice] = await about_shop(shop)
-    explanation = await shop.explain("db.shop", "--from", "web.shop", code=1)
+    explanation = await shop.explain("db", "--from", "web.shop", code=1)
 
     assert advice["kind"] == "advice"
+    assert explanation["service"]["namespace"] == "shop"
     assert command_in(explanation["findings"][0], "share") == command_in(advice, "share")
     assert "h1, h2" in (await shop.text(*command_in(advice, "share"), code=1)).stderr  # it asks
     await shop.text(*command_in(advice, "share"), "--yes")
@@ -112,6 +113,7 @@ async def test_status_and_explain_print_the_command_that_shares(shop):
         ("--active db=h1", None),
         ("--active h3", None),
         ("--active db=h1 --active web=h3", None),
+        ("--active h1 --replicated wbe", None),
         ("--active h2", {"shop/db": "h2", "shop/web": "h2"}),
         ("--active H1 --replicated web.shop", {"shop/db": "h1", "shop/web": "*"}),
     ],
@@ -157,6 +159,8 @@ async def test_printed_commands_give_the_copy_calls(two_databases, word, hosts):
         ("service set db.shop --unset active-host", 1),
         ("service promote db.shop --host h9", 1),
         ("service promote db.shop --host *", 2),
+        ("service promote db --host h2", 1),
+        ("service promote bd.shop --host h2 --force", 1),
         ("service delete db.shop", 1),
         ("project share shop --active db=h2", 1),
         ("project release shop", 1),
@@ -337,3 +341,29 @@ async def test_rebuild_gets_the_last_promotion_that_any_host_has_seen(two_databa
         body = msgspec.json.encode({"saved": seen[index]})
         assert (await two_databases.client.request("PUT", "/api/v1/agents/h1/roles", body)).status == 200
         assert served(two_databases) == (["h2"] if index == 0 == order[0] else ["h1"])
+
+
+async def test_promotion_of_a_stopped_copy_does_not_take_a_running_service_down(two_databases):
+    two_databases.registry.apply(Deregister("shop", "db", "db-2"))
+
+    await two_databases.text("service", "promote", "db.shop", "--host", "h2", code=1)
+
+    assert served(two_databases) == ["h1"]
+
+
+async def test_nothing_advises_to_remove_the_last_copy_that_runs(two_databases):
+    two_databases.registry.apply(Deregister("shop", "db", "db-1"))
+
+    findings = (await two_databases.explain("db.shop", code=1))["findings"] + await about_shop(two_databases)
+
+    assert "active_host" in [each.get("code") for each in findings]
+    assert not [each for each in findings if "docker compose rm" in each["remedy"]]
+
+
+async def test_explain_says_that_a_network_hides_the_name_of_the_project(shop):
+    members = (copy(name, 1, networks=("shop",)) for name in ("web", "proxy"))
+    await shop.add([with_services(1, "web", "proxy", networks=("shop",))], *members)
+
+    findings = (await shop.explain("web.shop", "--from", "proxy.shop"))["findings"]
+
+    assert [each["code"] for each in findings if "Rename the network" in each["remedy"]] == ["local_container"]
