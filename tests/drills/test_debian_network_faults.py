@@ -216,9 +216,11 @@ def test_fault_during_churn_reaches_no_stranger_and_opens_no_port(hosts, unit, s
 
     with contextlib.ExitStack() as stack:
         bank, blog = (stack.enter_context(project(name, services, networks=network)) for name in ("bank", "blog"))
-        bank.up(server, "db")
-        bank.up(caller, "app")
-        bank.container(caller, "app").wait_for("db", "db.bank@n1")
+        for each in (blog, bank):  # without its roles, a project would get no rules during the fault
+            blog.down()
+            each.up(server, "db")
+            each.up(caller, "app")
+            each.container(caller, "app").wait_for("db", f"db.{each.name}@n1")
         [cluster_address] = cluster_addresses(server, "db", "bank")
         [cached] = bank.container(caller, "app").call("db.bank", protocol="lookup")
         targets = (cluster_address, cached)
