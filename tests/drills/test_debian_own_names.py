@@ -10,6 +10,7 @@ from harness.cluster.container_site import TIMEOUT_S
 from harness.cluster.debian_hosts import DOCKER_28, NETWORK_TOOLS, code_blocks
 from harness.cluster.hosts import NETWORK
 from harness.containers.platform import packaged_hosts, set_up
+from harness.containers.projects import REFUSED
 from harness.containers.workloads import MUSL, REDIS, call, import_images, start
 from harness.waiting import eventually
 
@@ -111,8 +112,8 @@ def test_explain_agrees_with_the_calls_before_and_after_an_opening(hosts):
     [example] = code_blocks("guides/explain.md", "Calls to a private project", "console")
     command, verdict = example.strip().removeprefix("$ ").splitlines()
     assert node.shell(command).stdout.splitlines()[0] == verdict
-    assert explain(node, "db.shop:80 --from n2")["call"]["may_call"]
-    eventually(lambda: call(worker, None, "db.shop") == {"db": 1}, TIMEOUT_S, "a call of the host")
+    assert explain(node, "db.shop:80 --from n2")["call"]["may_call"] is False
+    assert call(worker, None, "db.shop") == {REFUSED: 1}
 
     node.output(remedy.rpartition("run: ")[2])
     assert explain(node, "db.shop --from web.blog")["call"]["may_call"]
