@@ -176,6 +176,8 @@ def test_overlay_files_keep_their_content(site):
         decoded = msgspec.json.decode(path.read_bytes(), type=OVERLAY_FILES[path.name])
         old, new = json.loads(path.read_bytes()), json.loads(msgspec.json.encode(decoded))
         old.pop("portless", None)  # it only shortened the quarantine of some addresses
+        for service in old.get("by_address", {}).values():
+            service.append("")  # no service had an active host
         assert list(differences(old, new, path.name, frozenset())) == []
 
 

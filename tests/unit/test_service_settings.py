@@ -35,8 +35,8 @@ def test_every_setting_has_a_type_in_the_view():
     assert views.SettingsView.__annotations__.keys() == service_settings.BY_NAME.keys()
 
 
-def test_every_setting_but_split_has_an_option():
-    assert service_settings.BY_NAME.keys() - {option.name for option in set_.params} == {"split"}
+def test_every_setting_has_an_option_or_a_command():
+    assert service_settings.BY_NAME.keys() - {option.name for option in set_.params} == {"split", "active_host"}
 
 
 def test_every_clearing_flag_belongs_to_a_setting():
