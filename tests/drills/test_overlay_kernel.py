@@ -469,7 +469,7 @@ def test_change_reads_only_the_flows_of_removed_containers(site, monkeypatch):
     assert site.remote.send(WEB) == "web"
     assert site.remote.send("10.210.0.3") == "other"
     read = []
-    monkeypatch.setattr(conntrack, "staleness", lambda plan: read.append)
+    monkeypatch.setattr(conntrack, "staleness", lambda plan, moved: read.append)
 
     site.here.apply(targets={WEB: target()})
 
