@@ -168,7 +168,7 @@ class Mirror(msgspec.Struct, frozen=True, gc=False, array_like=True):
     checks: tuple[MirroredCheck, ...] = ()
 
 
-class Declared(msgspec.Struct, frozen=True, gc=False, array_like=True, omit_defaults=True):
+class Declared(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """An instance's own status and weight, and the holds that override them (:mod:`discovery.traffic.holds`).
 
     Args:

@@ -344,7 +344,7 @@ class Bootstrap:
             raise NotApplied(f"{source} is restoring a backup")
         registry = self._registry
         if not registry.store.history and not registry.store.key(SETTINGS_KEY):
-            settings = NEW_CLUSTER.encode(enforces_roles=registry.level >= feature_levels.ACTIVE_HOSTS)
+            settings = NEW_CLUSTER.encode(enforces_roles=True)  # it has no projects to adopt
             command = Put(SETTINGS_KEY, settings, if_revision=0)
             await registry.write(command, actor=registry.node_id)
 

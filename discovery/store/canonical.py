@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from msgspec.structs import asdict, astuple
+from msgspec.structs import asdict, astuple, replace
 
 from discovery import feature_levels, service_settings
-from discovery.model import Check, Checks, Instance, InstanceRecord, Policy, Service, ServiceRecord, Token
+from discovery.model import Check, Checks, Declared, Instance, InstanceRecord, Policy, Service, ServiceRecord, Token
 
 # The number of fields that earlier feature levels know.
 _BASIC_CHECK_FIELDS: Final = Check.__struct_fields__.index("method")
@@ -21,6 +21,7 @@ _POSITIONED_INSTANCE_FIELDS: Final = Instance.__struct_fields__.index("mirror")
 _MIRRORED_INSTANCE_FIELDS: Final = Instance.__struct_fields__.index("follows_host")
 _FOLLOWING_INSTANCE_FIELDS: Final = Instance.__struct_fields__.index("declared")
 _MARKED_INSTANCE_FIELDS: Final = Instance.__struct_fields__.index("doubt")
+_HELD_FIELDS: Final = Declared.__struct_fields__.index("is_inactive")
 _BASIC_TOKEN_FIELDS: Final = Token.__struct_fields__.index("creator")
 
 _SERVICE_FIELD_LEVELS: Final = {
@@ -41,6 +42,9 @@ def canonical_checks(checks: Checks | None) -> Any:
 def canonical_record(record: InstanceRecord) -> Any:
     """Return a value that encodes an instance in canonical form."""
     spec = record.spec
+    if spec.declared is not None and not spec.is_inactive:
+        spec = replace(spec, declared=astuple(spec.declared)[:_HELD_FIELDS])
+        record = replace(record, spec=spec)
     if spec.doubt or record.marked_ms:
         return record
     if spec.declared or spec.status_is_reported or spec.marks:
