@@ -67,6 +67,14 @@ class Bye(msgspec.Struct, frozen=True):
 
 
 RECORDS: Final[tuple[type[msgspec.Struct], ...]] = (
-    Greeting, Roles, Peers, Services, HostNames, Report, Doubts, Status, Bye
-)  # fmt: skip
+    Greeting,
+    Roles,  # before the peers and the services, so that no rule opens an inactive copy
+    Peers,
+    Services,
+    HostNames,
+    Report,
+    Doubts,
+    Status,
+    Bye,
+)
 """Records that are due together travel in this order."""
