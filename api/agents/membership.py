@@ -332,6 +332,7 @@ _NETWORK: Final = Body(
             list_of(_GROUP_ADDRESS.kind_of(GroupAddress), limits.OVERLAY_CONTAINERS_MAX),
             "The source addresses of its projects' calls",
         ),
+        "block": Field(Kind(_subnet, TEXT.schema), "Its block of the overlay, if it answers DNS in the tunnel"),
     }
 )
 AGENT: Final = Body(

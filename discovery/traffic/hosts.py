@@ -55,7 +55,8 @@ class HostNetwork(msgspec.Struct, frozen=True, omit_defaults=True):
         silent_peers: the hosts from which its tunnel gets no response.
         has_private_projects, environment: the options ``containers.private_projects`` and ``containers.environment``.
         container_services: those of its private projects, and in an environment also of its other containers.
-        group_addresses: the source addresses of its projects' calls.
+        group_addresses: the source addresses of its projects' calls: one for each group, and one for each replica.
+        block: its block of the overlay, if its daemon answers the queries that arrive through the tunnel.
     """
 
     addresses: tuple[str, ...] = ()
@@ -72,6 +73,7 @@ class HostNetwork(msgspec.Struct, frozen=True, omit_defaults=True):
     environment: str = ""
     container_services: tuple[ContainerService, ...] = ()
     group_addresses: tuple[GroupAddress, ...] = ()
+    block: str = ""
 
     @property
     def has_containers(self) -> bool:

@@ -142,6 +142,15 @@ def from_meta(meta: Mapping[str, str]) -> PrivateContainer | None:
     return PrivateContainer(service, group, items(_SHARED_PORTS), items(_OPEN_TO))
 
 
+def is_last_resort(status: str, priority: int, meta: Mapping[str, str], *, has_sole_host: bool) -> bool:
+    """Return whether an instance gets its own project's calls while none is ready, as it would on one host.
+
+    A cluster whose health check needs a quorum could not form otherwise. A standby that was promoted keeps its label.
+    """
+    is_standby = priority > 0 and not has_sole_host
+    return status == "not_ready" and PROJECT in meta and not is_standby
+
+
 def decide(caller: CallerGroup | None, target: PrivateContainer, port: str, openings: Iterable[Opening]) -> Verdict:
     """Return whether a call is allowed, as the overlay's rules decide it. The container's own host reaches every port.
 
