@@ -31,7 +31,7 @@ Obstacle = Literal[
 ADOPT: Final = "discovery overlay add --container-network"  # for the previous release's overlay alone
 
 _OVERLAY: Final = "run `discovery overlay add`"
-_GUIDE: Final = "docs/guides/overlay.md"
+_GUIDE: Final = "docs/guides/containers.md"
 _CONNECT_HOSTS: Final = (
     f"{_OVERLAY} on each host ({_GUIDE}), publish each port under the same number (-p 80:80) with "
     "the label discovery.address=published, or give each host a distinct, routed container subnet"

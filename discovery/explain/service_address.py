@@ -15,7 +15,7 @@ from discovery.text import brief
 from discovery.traffic import balancing
 from discovery.traffic.reach import CLUSTER_ADDRESS
 
-_ADD_OVERLAY: Final = "Run `discovery overlay add` on {host} (docs/guides/overlay.md)."
+_ADD_OVERLAY: Final = "Run `discovery overlay add` on {host} (docs/guides/containers.md)."
 _OF_SERVICE: Final = {
     "off": ("it has opted out", "To follow the cluster, run: discovery service set {path} --unset service-address"),
     "namespace": ("the namespace system has none", ""),

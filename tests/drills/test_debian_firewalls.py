@@ -20,7 +20,7 @@ from harness.waiting import eventually
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 
 INIT, _ = code_blocks("../README.md", "A Compose project on two hosts")
-_, SERVE, REQUEST = code_blocks("guides/overlay.md", "Call a container on another host")
+_, SERVE, REQUEST = code_blocks("guides/containers.md", "Call a container on another host")
 RULESET = """\
 #!/usr/sbin/nft -f
 flush ruleset

@@ -19,7 +19,7 @@ from harness.waiting import eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 
-GUIDE = "guides/overlay.md"
+GUIDE = "guides/containers.md"
 LAYERS = {"n1": [DOCKER_28, NETWORK_TOOLS], "worker": [PODMAN, NETWORK_TOOLS]}
 REFUSED = f"{ERROR}Connection refused"
 CONFIG = "/etc/discovery/discovery.toml"
@@ -517,7 +517,7 @@ def test_host_enters_an_environment_only_with_consent_and_goes_back(hosts):
 
 def test_example_of_the_readme(tmp_path):
     init, _ = code_blocks("../README.md", "A Compose project on two hosts")
-    _, serve, request = code_blocks("guides/overlay.md", "Call a container on another host")
+    _, serve, request = code_blocks("guides/containers.md", "Call a container on another host")
     with debian_hosts(tmp_path, ["first", "second"], [ENGINES]) as hosts:
         first, second = hosts
         site = Site("docker", hosts)

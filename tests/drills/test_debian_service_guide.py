@@ -13,7 +13,7 @@ from harness.waiting import eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 
-GUIDE = "guides/service-addresses.md"
+GUIDE = "guides/containers.md"
 LAYERS = dict.fromkeys(("n1", "worker", "other"), (DOCKER_28, NETWORK_TOOLS))
 
 

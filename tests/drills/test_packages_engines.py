@@ -35,7 +35,7 @@ def installed(folder: Path, names: Sequence[str], system: tuple[str, str]) -> It
 
 def test_example_of_the_readme_with_docker_20_10(tmp_path):
     init, _ = code_blocks("../README.md", "A Compose project on two hosts")
-    _, serve, request = code_blocks("guides/overlay.md", "Call a container on another host")
+    _, serve, request = code_blocks("guides/containers.md", "Call a container on another host")
     with installed(tmp_path, ["first", "second"], PLAIN_BOOKWORM) as hosts:
         first, second = hosts
         site = Site("docker", hosts)

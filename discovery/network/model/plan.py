@@ -29,7 +29,7 @@ TCP_IP_BYTES: Final = 40
 HEADER_BYTES: Final = VXLAN_BYTES + TCP_IP_BYTES
 _SPECIFIC_PREFIX_MIN: Final = 8  # a VPN replaces the default route by a few shorter prefixes
 _PUBLIC_REMEDY: Final = (
-    "use private addresses, such as those of WireGuard (docs/guides/overlay.md#over-wireguard), "
+    "use private addresses, such as those of WireGuard (docs/deploy/private-network.md), "
     "or run `discovery overlay add --overlay-public` on each host"
 )
 

@@ -67,12 +67,12 @@ FAILING_S_MAX: Final = 5.0  # a command may fail while a firewall reloads
 DROPS_REPORTED_S: Final = 60.0
 _STOP_SIGNALS: Final = frozenset({signal.SIGTERM, signal.SIGINT})
 _SIGNALS_MAX: Final = 4096
-KERNEL_REMEDY: Final = "compare its kernel and programs with what the overlay needs (docs/guides/overlay.md#limits)"
+KERNEL_REMEDY: Final = "compare its kernel and programs with what the overlay needs (docs/guides/containers.md#limits)"
 FIREWALL_DROPS: Final = Condition(
     "overlay_firewall",
     "has a firewall that drops forwarded calls to cluster addresses",
     f"make it forward packets with the mark {ALLOWED_MARK}; on that host, `discovery status` as root prints how "
-    "(docs/guides/overlay.md#firewalls)",
+    "(docs/deploy/hosts.md#open-the-firewall)",
 )
 
 

@@ -24,7 +24,7 @@ RETRY_S: Final = 1.0
 SPREAD_S: Final = 2.0  # for the peers to learn a new block, before callers get addresses in it
 _REFUSED_REMEDY: Final = (
     "run `discovery overlay remove` and then `discovery overlay add` on it; "
-    "for a full or overlapping range, see docs/guides/overlay.md#addresses"
+    "for a full or overlapping range, see docs/reference/containers.md#the-range"
 )
 
 
