@@ -27,9 +27,9 @@ def diagnose(facts: Facts, resolves: bool | None) -> Iterator[Finding]:
     own, others = _blocked(facts, named)
     is_cause = resolves is False and not any(instances.reach(facts, each).addresses for each in named)
     for obstacle, blocked in own.items():
-        yield _finding(obstacle, facts.caller_host, blocked, is_cause=is_cause)
+        yield from _findings(obstacle, facts.caller_host, blocked, is_cause=is_cause)
     for obstacle, (host, blocked) in others.items():
-        yield _finding(obstacle, f"other hosts, such as {host},", blocked, is_cause=False)
+        yield from _findings(obstacle, f"other hosts, such as {host},", blocked, is_cause=False)
     if "loopback_port" not in {*own, *others}:
         yield from _about_loopback(facts, named, is_cause=is_cause and not own)
 
@@ -68,9 +68,13 @@ def _blocked(
     return own, others
 
 
-def _finding(obstacle: Obstacle, callers: str, blocked: list[Json], *, is_cause: bool) -> Finding:
-    message = f"Callers on {callers} {obstacles.verb(obstacle)} {_describe(blocked)}: {obstacles.CAUSES[obstacle]}."
-    return Finding("error" if is_cause else "warning", obstacle, message, f"Remedy: {obstacles.REMEDIES[obstacle]}.")
+def _findings(obstacle: Obstacle, callers: str, blocked: list[Json], *, is_cause: bool) -> Iterator[Finding]:
+    by_text: dict[tuple[str, str], list[Json]] = {}
+    for view in blocked:
+        by_text.setdefault(obstacles.describe(obstacle, view["meta"]), []).append(view)
+    for (cause, remedy), views in by_text.items():
+        message = f"Callers on {callers} {obstacles.verb(obstacle)} {_describe(views)}: {cause}."
+        yield Finding("error" if is_cause else "warning", obstacle, message, f"Remedy: {remedy}.")
 
 
 def _describe(views: list[Json]) -> str:

@@ -82,6 +82,7 @@ class Collector:
     def collect(self, text: str, namespace: str) -> Facts:
         """Return the facts about a typed name, except those of this host."""
         facts = self._facts
+        facts.typed_name = inputs.name(text)
         facts.cluster = self._get(http.path("cluster"))
         facts.nodes = self._list(_service_path(*OWN_SERVICE, "instances"), "instances")
         facts.zone = self._zone(text)
@@ -133,7 +134,7 @@ class Collector:
         self._facts.conditions = {host["name"]: host["conditions"] for host in hosts if host.get("conditions")}
 
     def _find_caller(self, namespace: str) -> None:
-        """Find the service that ``--from`` names. With private projects, it can also name a host."""
+        """Find the service that ``--from`` names. With private projects, it can also name a host or a container."""
         facts = self._facts
         facts.caller = mesh.qualify(self._caller, namespace)
         if not facts.fleet.has_private_projects:
@@ -142,8 +143,16 @@ class Collector:
         namespace = self._namespace_in(self._environment(), namespace, service)
         facts.caller = f"{namespace}/{service}"
         facts.caller_instances = self._list(_service_path(namespace, service, "instances"), "instances")
-        if not facts.caller_instances and (host := facts.fleet.hosts.named(self._caller.strip().lower())):
+        if facts.caller_instances:
+            return
+        if host := facts.fleet.hosts.named(self._caller.strip().lower()):
             facts.caller = facts.calling_host = host.name
+            return
+        environment = self._environment()
+        for each in self._list(http.path("instances"), "instances", meta=f"container.name={self._caller.strip()}"):
+            if each["meta"].get(reach.ENVIRONMENT, "") == environment and not sites.is_mirror(each["namespace"]):
+                facts.caller = f"{each['namespace']}/{each['service']}"
+                facts.caller_instances.append(each)
 
     def _host_of_caller(self) -> ClusterHost | None:
         """Return the first host of the service or host that ``--from`` names."""
@@ -404,7 +413,7 @@ class Collector:
         """Read what decides whether the service gets a service address, and who may call it."""
         facts = self._facts
         facts.has_service_addresses = (self._get(http.path("settings")) or {}).get("service_addresses", False)
-        if facts.may_get_service_address or any(PROJECT in each["meta"] for each in facts.instances):
+        if facts.may_get_service_address or any(reach.CLUSTER_ADDRESS in each["meta"] for each in facts.instances):
             facts.overlay = self._get(http.path("overlay"))
 
     def _outage(self, *, has_held_hosts: bool) -> None:

@@ -35,6 +35,7 @@ from discovery.naming import sites
 from discovery.registry import lost_data
 from discovery.reserved_keys import consul_names
 from discovery.text import brief
+from discovery.traffic.projects import PROJECT
 
 REMOVALS_MAX: Final = 5
 CONDITIONS_MAX: Final = 5
@@ -43,6 +44,7 @@ _IN_VERDICT: Final = (
     "probe_failed",
     "edge_token",
     "service_address_refuses",
+    "last_resort",
     *(f"suspect_{mark}" for mark in suspects.REASONS),
 )
 _REGISTERING: Final = frozenset({"engine", "tracker", "registration", "container_labels", "service_files"})
@@ -124,6 +126,7 @@ class Explanation:
 
 def diagnose(facts: Facts) -> Explanation:
     """Explain why a name does or does not resolve."""
+    facts = projects.with_callers_answer(facts)
     target = facts.target
     reports = [instances.report(facts, instance) for instance in instances.listed(facts)]
     resolves = _resolves(facts)
@@ -558,12 +561,16 @@ def _about_instances(facts: Facts, reports: list[InstanceReport], resolves: bool
             remedy = f"Remedy: {copies.ways_out(*names, has_active_copy=instances.has_active(facts))}."
         elif kinds := [kind for kind in instance.get("holds", ()) if kind != "weight"]:
             remedy = "Run: " + " && ".join(holds.end_command(kind, instance) for kind in kinds)
-        elif cause == "not_ready" and has_none_in_dns and instances.is_tracked(instance):
+        elif cause == "not_ready" and has_none_in_dns and _is_container_outside_projects(instance):
             remedy += (
                 " A check that calls its own service's name cannot pass, because DNS has only ready instances. "
                 f"Let it call localhost, or run: discovery service set {facts.target.path} --publish-not-ready"
             )
         yield Finding("error" if is_cause else "warning", cause, message, remedy)
+
+
+def _is_container_outside_projects(instance: Json) -> bool:
+    return instances.is_tracked(instance) and PROJECT not in instance["meta"]
 
 
 def _about_holds(facts: Facts) -> Iterator[Finding]:

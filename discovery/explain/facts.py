@@ -106,6 +106,7 @@ class Facts:
         overlay: the overlay's range, hosts and openings.
         caller_instances: those of ``caller``, if any host has private projects.
         calling_host: the host that the user has named in place of ``caller``.
+        typed_name: the name as the user typed it, without the port.
         typed_port: the port after the name, or 0.
         typed_alias: what the user typed, if ``target`` is the project's service that has this alias.
         is_bare_in_project: whether the name lacks a project, and so means that of the caller.
@@ -158,6 +159,7 @@ class Facts:
     overlay: Json | None = None
     caller_instances: list[Json] = field(default_factory=list)
     calling_host: str = ""
+    typed_name: str = ""
     typed_port: int = 0
     typed_alias: str = ""
     is_bare_in_project: bool = False

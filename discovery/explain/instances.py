@@ -14,6 +14,7 @@ from discovery.dns.protocol import name as dns_name
 from discovery.explain import suspects
 from discovery.explain.facts import Facts, Json
 from discovery.explain.target import Target
+from discovery.model import REPLICATED
 from discovery.naming import sites
 from discovery.traffic import health, meta_keys, projects
 from discovery.traffic.reach import CLUSTER_ADDRESS, CLUSTER_PORTS, CONTAINER_ID, Reach
@@ -139,6 +140,23 @@ def _describe_reach(facts: Facts, instance: Json, seen: Reach) -> str:
 def candidates(facts: Facts) -> list[Json]:
     """Return the instances that have the name's port and tags, and a status that lets them appear in DNS."""
     return [each for each in facts.instances if is_published(facts, each) and mismatch(facts, each) is None]
+
+
+def last_resorts(facts: Facts) -> list[Json]:
+    """Return the instances that get the calls of their own project, because none is published."""
+    if facts.failover_site or any(is_published(facts, each) for each in facts.instances):
+        return []
+    return [each for each in facts.instances if is_last_resort(facts, each)]
+
+
+def is_last_resort(facts: Facts, instance: Json) -> bool:
+    """Return whether only its health keeps calls from a container of a project."""
+    has_sole_host = (facts.service or {}).get("active_host") not in (None, REPLICATED)
+    if instance.get("inactive") or instance.get("site") or projects.PROJECT not in instance["meta"]:
+        return False
+    return projects.is_last_resort(
+        instance["status"], instance["priority"], instance["meta"], has_sole_host=has_sole_host
+    )
 
 
 def listed(facts: Facts) -> list[Json]:

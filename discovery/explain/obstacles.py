@@ -13,7 +13,7 @@ from typing import Any, Final, Literal
 import msgspec
 
 from discovery.client.instance import Instance, reach_of
-from discovery.traffic import projects, reach
+from discovery.traffic import container_meta, projects, reach
 from discovery.traffic.hosts import Host, HostNetwork, Hosts
 from discovery.traffic.projects import ContainerService
 from discovery.traffic.reach import Viewpoint
@@ -23,6 +23,7 @@ Obstacle = Literal[
     "loopback_port",
     "default_range",
     "no_cluster_address",
+    "no_ipv4",
     "no_cluster_ports",
     "no_overlay",
     "internal_network",
@@ -40,10 +41,7 @@ CAUSES: Final[dict[Obstacle, str]] = {
     "withheld": "the address is withheld there, because it lies in a container network of that host",
     "loopback_port": "the ports are published only on loopback",
     "default_range": "the address is in a container engine's default range, which is rarely routed between hosts",
-    "no_cluster_address": (
-        "the container has no cluster address, probably because it has the label discovery.overlay=false or "
-        "discovery.address, or is only on an internal network"
-    ),
+    "no_ipv4": "the container has no IPv4 address, and the overlay carries only IPv4",
     "no_cluster_ports": "no port is open at the cluster address",
     "no_overlay": "only one of the two hosts has the overlay",
     "internal_network": "the container is only on internal networks, so it stays on its host",
@@ -53,15 +51,29 @@ REMEDIES: Final[dict[Obstacle, str]] = {
     "withheld": _CONNECT_HOSTS,
     "loopback_port": "publish the ports on the host's address (-p 80:80, without 127.0.0.1)",
     "default_range": _CONNECT_HOSTS,
-    "no_cluster_address": (
-        f"if other hosts should call it, remove the label or add a bridge network that is not internal ({_GUIDE}). "
-        "If neither applies, run `discovery status`"
-    ),
+    "no_ipv4": "unless you route its IPv6 address between the hosts, remove enable_ipv4: false from its network",
     "no_cluster_ports": f"name the container's port in the label discovery.port ({_GUIDE})",
     "no_overlay": f"{_OVERLAY} on each host that lacks it ({_GUIDE})",
     "internal_network": "run both containers on one host, or give that one a further network that is not internal",
     "environment": "run the service in the caller's environment too; no label or command connects two environments",
 }
+_REMOVE_LABEL: Final = f"if it should take part in calls between hosts, remove that label ({_GUIDE})"
+_ASK_STATUS: Final = "run `discovery status` on its host"
+_UNMAPPED: Final = {
+    "": ("its host gave no reason", _ASK_STATUS),
+    "label_overlay": ("it has the label discovery.overlay=false", _REMOVE_LABEL),
+    "label_address": ("it has the label discovery.address", _REMOVE_LABEL),
+    "host_network": ("it shares its host's network", "if it needs one, run it on a bridge network"),
+    "internal": ("it is registered only on internal networks", "give it a further network that is not internal"),
+    "no_ipv4": ("it has no IPv4 address", "remove enable_ipv4: false from its network"),
+    "spanning_network": (
+        "it is registered on a network that is no bridge of its host alone",
+        "connect it to a bridge network, and name that in the label discovery.network",
+    ),
+    "full": ("its host has no free address, or cannot save the assignment", _ASK_STATUS),
+    "no_rules": ("its host could not install the rules", _ASK_STATUS),
+}
+"""The cause and the remedy for each :data:`container_meta.Unmapped`."""
 
 _FIRST_SUBNETS: Final = frozenset({"172.17.0.0/16", "10.88.0.0/16", "10.89.0.0/24"})
 """The bridges that Docker and Podman create first. A host with only other ones has had its subnets planned."""
@@ -170,6 +182,8 @@ class Fleet:
             return "loopback_port" if reach.CONTAINER_ID in instance.meta else None  # others have their own finding
 
         is_unrouted = reason == "registered" and is_on_other_host and _seems_unrouted(viewpoint, instance, owner)
+        if instance.meta.get(container_meta.UNMAPPED) == "no_ipv4" and is_on_other_host and reason != "published":
+            return None if viewpoint.keeps_addresses else "no_ipv4"
         if addresses and not is_unrouted:
             return None
         is_unmapped = reach.CONTAINER_ID in instance.meta and reach.CLUSTER_ADDRESS not in instance.meta
@@ -197,6 +211,20 @@ def _seems_unrouted(viewpoint: Viewpoint, instance: Instance, owner: Host | None
     return is_unplanned and reach.is_within(instance.address, default_bridges)
 
 
+def why_unmapped(meta: Mapping[str, str]) -> tuple[str, str]:
+    """Return the reason that a container's host gave for its missing cluster address, and the remedy."""
+    reason = meta.get(container_meta.UNMAPPED, "")
+    return _UNMAPPED.get(reason, (f"its host gave the reason {reason}", _ASK_STATUS))  # that of a later release
+
+
+def describe(obstacle: Obstacle, meta: Mapping[str, str]) -> tuple[str, str]:
+    """Return the cause and the remedy of an obstacle, given the container's metadata."""
+    if obstacle != "no_cluster_address":
+        return CAUSES[obstacle], REMEDIES[obstacle]
+    cause, remedy = why_unmapped(meta)
+    return f"the container has no cluster address: {cause}", remedy
+
+
 def verb(obstacle: Obstacle) -> str:
     """Return the words between the callers and the instances in a message."""
-    return "probably cannot reach" if obstacle == "default_range" else "cannot reach"
+    return "probably cannot reach" if obstacle in ("default_range", "no_ipv4") else "cannot reach"

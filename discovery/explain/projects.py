@@ -6,17 +6,17 @@ The rule is :func:`discovery.traffic.projects.decide`. A call in the mesh is lef
 from __future__ import annotations
 
 import shlex
-from collections.abc import Collection, Iterator
-from dataclasses import dataclass
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
 from typing import Final, Literal, NamedTuple
 
 from discovery.client.instance import Instance
-from discovery.explain import calls, copies, instances, obstacles
+from discovery.explain import arrival, calls, copies, instances, obstacles
 from discovery.explain.facts import Facts, Finding, Json
 from discovery.model import REPLICATED
 from discovery.naming.environments import namespace_in
 from discovery.text import brief
-from discovery.traffic import projects, reach
+from discovery.traffic import container_meta, projects, reach
 from discovery.traffic.hosts import Host
 from discovery.traffic.projects import ALLOWING, EVERY, CallerGroup, Opening, PrivateContainer
 
@@ -31,20 +31,21 @@ class CallReport:
     Args:
         port: the port in the name. Without one, a call is allowed if any port is open to the caller.
         may_call: whether each instance of the caller may call each ready instance; ``None`` if that is unknown.
+        sources: what the servers at cluster addresses see; at most :data:`instances.LISTED_MAX`.
     """
 
     caller: str
     port: int | None
     may_call: bool | None
+    sources: list[arrival.Source]
 
 
 class _Caller(NamedTuple):
-    """The instances of the caller that have the same access. ``flaw`` is why their identity is unknown."""
+    """An instance of the caller. For a host, ``view`` has only an ID and empty metadata."""
 
     host: Host
     identity: _Identity
-    flaw: Literal["", "internal", "no_cluster_address"] = ""
-    is_podman: bool = False
+    view: Json
 
 
 def is_asked(facts: Facts) -> bool:
@@ -98,11 +99,24 @@ def _about_privacy(facts: Facts, private: PrivateContainer) -> Finding:
     return Finding("note", "private_project", message)
 
 
+def with_callers_answer(facts: Facts) -> Facts:
+    """Return the facts with the DNS answer of the caller. The API resolves only full names, and only for a host."""
+    if not is_asked(facts) or facts.cluster_address or facts.typed_service_address:
+        return facts
+    if any(container_meta.DNS_FLAW in each["meta"] for each in facts.caller_instances):
+        return replace(facts, responses={})
+    is_full_name = ".svc." in facts.typed_name
+    callers, callees = _callers(facts), _callees(facts)
+    if facts.answers or is_full_name or not any(_is_own(caller, callee) for caller in callers for callee in callees):
+        return facts
+    addresses = [address for each in callees for address in instances.reach(facts, each).addresses]
+    answers = [{"name": facts.typed_name, "type": "A", "ttl": 0, "data": address} for address in addresses]
+    return replace(facts, responses={"A": {"rcode": "NOERROR", "answers": answers, "stale": False}})
+
+
 def diagnose_call(facts: Facts, resolves: bool | None) -> tuple[CallReport, list[Finding]]:
     """Return the answer to ``--from``. A refusal is an error, and a warning stands for something that is unknown."""
-    callers = _callers(facts)
-    named = [each for each in instances.candidates(facts) if instances.is_named(facts, each)]
-    callees = {(each.get("host"), _private(each)): each for each in named}.values()  # replicas have the same access
+    callers, callees = _callers(facts), _callees(facts)
     findings = list(dict.fromkeys(finding for caller in callers for finding in _judge_all(facts, caller, callees)))
     project = facts.caller.partition("/")[0]
     if not callers and (apart := _apart_hosts(facts, project)):
@@ -124,7 +138,30 @@ def diagnose_call(facts: Facts, resolves: bool | None) -> tuple[CallReport, list
         may_call = False
     elif resolves and "warning" in severities:
         may_call = None
-    return CallReport(facts.caller, facts.typed_port or None, may_call), findings
+    sources = [] if may_call is False else _sources(facts, callers, callees)
+    return CallReport(facts.caller, facts.typed_port or None, may_call, sources), findings
+
+
+def _sources(facts: Facts, callers: list[_Caller], callees: list[Json]) -> list[arrival.Source]:
+    hosts = sorted({each.get("host") or "" for each in callees if instances.reach(facts, each).reason == "overlay"})
+    translated = [each for each in callers if not _about_neighbor(facts, each)]
+    return [arrival.source(facts, *caller, host) for caller in translated for host in hosts][: instances.LISTED_MAX]
+
+
+def _callees(facts: Facts) -> list[Json]:
+    """Return the instances to which the name leads, at least for the containers of their own project."""
+    usable = instances.candidates(facts) or instances.last_resorts(facts)
+    return [each for each in usable if instances.is_named(facts, each)]
+
+
+def _is_own(caller: _Caller, callee: Json) -> bool:
+    """Return whether two containers are in one project."""
+    private = _private(callee)
+    return (
+        isinstance(caller.identity, CallerGroup)
+        and private is not None
+        and private.group.project == caller.identity.project
+    )
 
 
 def _private(view: Json) -> PrivateContainer | None:
@@ -138,47 +175,68 @@ def _openings(facts: Facts) -> list[Opening]:
 def _callers(facts: Facts) -> list[_Caller]:
     hosts = facts.fleet.hosts
     if host := hosts.named(facts.calling_host):
-        return [_Caller(host, "host")]
+        return [_Caller(host, "host", {"id": host.name, "meta": {}})]
     callers = []
     for view in facts.caller_instances:
         if (host := hosts.named(view.get("host") or "")) is None:
             continue
-        meta = view["meta"]
         if private := _private(view):
-            callers.append(_Caller(host, private.group, is_podman="podman" in meta.get("container.engine", "")))
-        elif reach.CONTAINER_ID not in meta:
-            callers.append(_Caller(host, "host"))
-        elif projects.INTERNAL in meta:
-            callers.append(_Caller(host, None, "internal"))
-        elif reach.CLUSTER_ADDRESS not in meta and host.network.has_private_projects:
-            callers.append(_Caller(host, None, "no_cluster_address"))
+            callers.append(_Caller(host, private.group, view))
         else:
-            callers.append(_Caller(host, None))
-    return list({(each.host.name, each.identity, each.flaw, each.is_podman): each for each in callers}.values())
+            callers.append(_Caller(host, "host" if _is_on_host_network(view) else None, view))
+    return callers
 
 
-def _judge_all(facts: Facts, caller: _Caller, callees: Collection[Json]) -> list[Finding]:
-    """Return what happens to the calls of some instances. A bare name does not lead to every callee."""
+def _is_on_host_network(view: Json) -> bool:
+    return reach.CONTAINER_ID not in view["meta"] or view["meta"].get(container_meta.UNMAPPED) == "host_network"
+
+
+def _is_unmapped(view: Json) -> bool:
+    """Return whether an instance has a network of its own, but no cluster address."""
+    return reach.CLUSTER_ADDRESS not in view["meta"] and not _is_on_host_network(view)
+
+
+def _judge_all(facts: Facts, caller: _Caller, callees: list[Json]) -> Iterator[Finding]:
+    """Yield what happens to the calls of one instance."""
+    agents = facts.fleet.hosts.viewpoint(caller.host).agents
+    if finding := _about_neighbor(facts, caller):
+        yield finding
+        yield from arrival.about_port(facts, [each for each in facts.instances if each.get("host") in agents])
+        return
+    if not (facts.cluster_address or facts.typed_service_address):
+        yield from arrival.about_dns(caller.host, caller.view)
+    if callees and (finding := _about_bare_name(facts, caller)):
+        yield finding
+        return
+    # A host avoids the replicas behind a silent tunnel while it has others.
+    callees = [each for each in callees if not arrival.is_cut_off(facts, caller.host, each)] or callees
+    # The replicas on one host have the same access.
+    for callee in {(each.get("host"), _private(each), _is_unmapped(each)): each for each in callees}.values():
+        yield _judge(facts, caller, callee)
+        if callee.get("host") not in agents and instances.reach(facts, callee).reason == "overlay":
+            yield from arrival.about_tunnel(facts, caller.host, callee)
+    yield from arrival.about_port(facts, callees)
+
+
+def _about_bare_name(facts: Facts, caller: _Caller) -> Finding | None:
+    """Return why a bare name has no address for a caller."""
     group, name = caller.identity, facts.target.service
-    if not isinstance(group, CallerGroup):
-        return [_judge(facts, caller, callee) for callee in callees]
-    if finding := _about_neighbor(facts, caller.host, group):
-        return [finding]
-    if facts.is_bare_in_project and callees:
-        names = facts.fleet.hosts.container_names(caller.host.network.environment)
-        cause = ""
-        if caller.is_podman:
-            cause = "Podman hides the caller's project from DNS, so a bare name has no address on other hosts"
-        elif not names.is_on_network_of(group, name.encode()):
-            cause = "a bare name exists only on the networks of its containers, and the caller is on none of them"
-        if cause:
-            remedy = f"Call {name}.{group.project} instead."
-            return [Finding("error", "bare_name", f"On {caller.host.name}, {cause}.", remedy)]
-    return [_judge(facts, caller, callee) for callee in callees]
+    if not (facts.is_bare_in_project and isinstance(group, CallerGroup)):
+        return None
+    if "podman" in caller.view["meta"].get("container.engine", ""):
+        cause = "Podman hides the caller's project from DNS, so a bare name has no address on other hosts"
+    elif not facts.fleet.hosts.container_names(caller.host.network.environment).is_on_network_of(group, name.encode()):
+        cause = "a bare name exists only on the networks of its containers, and the caller is on none of them"
+    else:
+        return None
+    return Finding("error", "bare_name", f"On {caller.host.name}, {cause}.", f"Call {name}.{group.project} instead.")
 
 
-def _about_neighbor(facts: Facts, host: Host, group: CallerGroup) -> Finding | None:
+def _about_neighbor(facts: Facts, caller: _Caller) -> Finding | None:
     """Return what a caller gets if its engine answers the name itself, with the container on the same host."""
+    host, group = caller.host, caller.identity
+    if not isinstance(group, CallerGroup):
+        return None
     target = facts.target
     is_own_project = namespace_in(host.network.environment, group.project) == target.namespace
     has_hiding_network = target.typed == f"{target.service}.{group.project}" and group.project in group.networks
@@ -203,7 +261,8 @@ def _about_neighbor(facts: Facts, host: Host, group: CallerGroup) -> Finding | N
         return Finding(
             "error", "inactive", f"{start}, with an inactive copy, which refuses the caller.", f"Remedy: {ways}."
         )
-    return Finding("note", "local_container", f"{start}: the caller gets {names}, whatever its status.", remedy)
+    message = f"{start}: the caller gets {names}, whatever its status. That server sees the caller's bridge address."
+    return Finding("note", "local_container", message, remedy)
 
 
 def _judge(facts: Facts, caller: _Caller, callee: Json) -> Finding:
@@ -215,19 +274,26 @@ def _judge(facts: Facts, caller: _Caller, callee: Json) -> Finding:
     route = f"From {caller.host.name} to {callee.get('host') or callee['id']}"
 
     obstacle = facts.fleet.obstacle(viewpoint, Instance.from_json(callee))
-    if caller.flaw == "internal" and not is_local:
-        obstacle = "internal_network"
+    own_meta = caller.view["meta"]
+    is_confined = projects.INTERNAL in own_meta or own_meta.get(container_meta.UNMAPPED) == "no_ipv4"
+    if is_confined and not is_local:
+        obstacle = "internal_network" if projects.INTERNAL in own_meta else "no_ipv4"
         route += ", the caller is the obstacle"
     if obstacle:
-        remedy = f"Remedy: {obstacles.REMEDIES[obstacle]}."
-        return Finding("error", obstacle, f"{route}: {obstacles.CAUSES[obstacle]}.", remedy)
+        cause, remedy = obstacles.describe(obstacle, meta)
+        return Finding("error", obstacle, f"{route}: {cause}.", f"Remedy: {remedy}.")
+    if not (instances.is_published(facts, callee) or _is_own(caller, callee)):
+        message = f"{route}: no instance is ready, so only the containers of its own project may call it."
+        return Finding("error", "last_resort", message, "Make an instance ready.")
     if is_local and caller.identity == "host":
         return Finding("note", "allowed", f"{route}: a host reaches every port of what runs on it.")
 
-    is_left_to_engine = is_local and reach.CONTAINER_ID in meta and reach.CLUSTER_ADDRESS not in meta
-    if is_left_to_engine or (caller.flaw and private):
-        message = f"{route}: one of the two containers has no cluster address, so its networks are unknown."
-        return Finding("warning", "call_unknown", message, "Compare their networks with docker inspect.")
+    is_left_to_engine = is_local and _is_unmapped(callee)
+    if is_left_to_engine or (private and _is_unmapped(caller.view) and caller.host.network.has_private_projects):
+        cause, remedy = obstacles.why_unmapped(meta if is_left_to_engine else own_meta)
+        who = "server" if is_left_to_engine else "caller"
+        message = f"{route}: the {who} has no cluster address, so its networks are unknown: {cause}."
+        return Finding("warning", "call_unknown", message, f"Compare their networks with docker inspect, or {remedy}.")
     if private is not None:
         return _judge_private(facts, caller, private, route)
     ports = meta.get(reach.CLUSTER_PORTS, "").split(",")

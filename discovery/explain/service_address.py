@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from discovery.explain import instances
+from discovery.explain import instances, obstacles
 from discovery.explain.facts import Facts, Finding, Json
 from discovery.model import Instance, Mirror, Port, Service
 from discovery.text import brief
@@ -29,11 +29,7 @@ _OF_INSTANCE: Final = {
         "no open port is known",
         "Register the ports. For a container, name them in the label discovery.port.",
     ),
-    "no_cluster_address": (
-        "a container has no cluster address",
-        "Run it on a bridge network of a host with the overlay, without the labels discovery.overlay=false and "
-        "discovery.address. Otherwise opt the service out with `discovery service set NAME --no-service-address`.",
-    ),
+    "no_cluster_address": ("a container has no cluster address", ""),  # see _describe
     "local_address": (
         "an instance has a loopback, link-local or multicast address, or one in a container bridge or the overlay",
         "Register an address of its machine, or let the container tracker register it.",
@@ -116,8 +112,17 @@ def _lacks_overlay(facts: Facts) -> bool:
     return facts.overlay is not None and not facts.overlay["hosts"]
 
 
-def _ruled_out(facts: Facts, reason: str, blocked: list[Json]) -> Finding:
+def _describe(reason: str, blocked: list[Json]) -> tuple[str, str]:
+    """Return the cause and the remedy for the first of the instances that a service address cannot reach."""
     cause, remedy = _REASONS.get(reason, (reason, ""))  # a later release may have other reasons
+    if reason != "no_cluster_address" or not blocked:
+        return cause, remedy
+    why, remedy = obstacles.why_unmapped(blocked[0]["meta"])
+    return f"{blocked[0]['id']} has no cluster address: {why}", f"Remedy: {remedy}."
+
+
+def _ruled_out(facts: Facts, reason: str, blocked: list[Json]) -> Finding:
+    cause, remedy = _describe(reason, blocked)
     ids = f" ({brief(view['id'] for view in blocked)})" if blocked else ""
     message = f"DNS answers with no service address, because {cause}{ids}."
     if address := (facts.service or {})["address"]:
@@ -158,12 +163,16 @@ def _about_calls(facts: Facts, blocked: dict[str, list[Json]]) -> Iterator[Findi
     """Yield the ready instances that get no call through the address, and a finding if none gets any."""
     ready = {view["id"] for view in instances.candidates(facts)}
     for reason, views in blocked.items():
-        if ids := [view["id"] for view in views if view["id"] in ready]:
+        if missed := [view for view in views if view["id"] in ready]:
+            ids = [view["id"] for view in missed]
             ready.difference_update(ids)
-            cause, remedy = _REASONS[reason]
+            cause, remedy = _describe(reason, missed)
             message = f"The service address cannot reach {brief(ids)}: {cause}."
             yield Finding("warning", "service_address_unreachable", message, remedy)
-    if not ready and facts.instances_complete and not facts.failover_site:
+    if instances.last_resorts(facts):
+        message = "No instance is ready, so only the containers of its own project may call it."
+        yield Finding("warning", "last_resort", message, "To serve other callers too, make an instance ready.")
+    elif not ready and facts.instances_complete and not facts.failover_site:
         message = "Calls to it are refused, because it reaches no ready instance."
         remedy = "Start an instance, or make one ready."
         last = next(iter(instances.removals(facts)), None)

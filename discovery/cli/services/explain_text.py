@@ -32,6 +32,7 @@ def render(explanation: Explanation, *, verbose: bool = False) -> str:
     findings = explanation.findings if shows_resolver else _without_resolver_details(explanation)
     sections = {
         "Findings": _findings(findings),
+        "Source address that the server sees": _sources(explanation),
         f"DNS answer of {explanation.server}": _answers(explanation),
         _selection_heading(explanation): _selection(explanation),
         _instances_heading(explanation): _instances(explanation),
@@ -50,6 +51,12 @@ def render(explanation: Explanation, *, verbose: bool = False) -> str:
 
 def _line(text: str) -> str:
     return text if isinstance(text, _TableRow) else printable(output.shortened(text, LINE_CHARS_MAX))
+
+
+def _sources(explanation: Explanation) -> Iterator[str]:
+    for source in explanation.call.sources if explanation.call else ():
+        address = f"{source.address}, " if source.address else ""
+        yield f"{source.caller} calling {source.server_host}: {address}{source.meaning}"
 
 
 def _answers(explanation: Explanation) -> Iterator[str]:

@@ -122,8 +122,7 @@ async def test_container_outside_the_overlay_is_explained_without_advice(site, b
     [finding] = (await site.explain("web", code=exit_code))["findings"]
 
     assert finding["code"] == "no_cluster_address"
-    assert "discovery.overlay=false" in finding["message"]
-    assert "internal network" in finding["message"]
+    assert finding["message"].endswith("the container has no cluster address: its host gave no reason.")
     assert await site.status() == before
 
 

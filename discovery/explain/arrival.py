@@ -1,0 +1,122 @@
+"""Find out whether a call that the rules allow also arrives, and from which address. No I/O.
+
+As in :mod:`.projects`, a failure is an error, and a warning stands for something that is unknown.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Final, get_args
+
+from discovery.containers.model import resolvers
+from discovery.explain import instances
+from discovery.explain.facts import Facts, Finding, Json
+from discovery.text import brief
+from discovery.traffic import container_meta, reach
+from discovery.traffic.hosts import Host
+from discovery.traffic.projects import CallerGroup
+
+_EPHEMERAL_PORT_MIN: Final = 32768  # a host reports such a port only if the container declares it
+_ON_THE_WAY: Final = frozenset(
+    {"overlay", "overlay_block", "overlay_firewall", "overlay_program", "overlay_tunnel", "connection_table"}
+)
+
+
+@dataclass(frozen=True)
+class Source:
+    """The address at which the servers on one host see a caller. It is ``None`` if only its ``meaning`` is known."""
+
+    caller: str
+    server_host: str
+    address: str | None
+    meaning: str
+
+
+def source(facts: Facts, host: Host, identity: object, view: Json, server_host: str) -> Source:
+    """Return the source of the calls that an instance, or its host, makes to a cluster address."""
+    blocks = {each["name"]: each["block"] for each in (facts.overlay or {}).get("hosts", ())}
+
+    def in_block(owner: str, position: int, meaning: str) -> Source:
+        address = f"{blocks[owner].rpartition('.')[0]}.{position}" if owner in blocks else None
+        return Source(view["id"], server_host, address, meaning)
+
+    if server_host in facts.fleet.hosts.viewpoint(host).agents:
+        return in_block(server_host, 1, "the address of every caller on the server's own host")
+    if identity == "host":
+        return in_block(host.name, 255, f"the address of {host.name} itself")
+    if not isinstance(identity, CallerGroup):
+        return in_block(host.name, 1, f"the address of every container on {host.name} outside the projects")
+    known = [each.address for each in host.network.group_addresses if each.group == identity]
+    if (own := view["meta"].get(reach.CLUSTER_ADDRESS)) in known:
+        return Source(view["id"], server_host, own, "its own cluster address")
+    return Source(view["id"], server_host, next(iter(known), None), "the address of its group, which leads nowhere")
+
+
+def about_dns(host: Host, view: Json) -> Iterator[Finding]:
+    """Yield why a caller may not get its host's answer."""
+    if not (flaw := view["meta"].get(container_meta.DNS_FLAW)):
+        return
+    name = view["meta"].get("container.name", view["id"])
+    what, remedy = f"reports a flaw in the DNS options of {name}: {flaw}", f"run `discovery status` on {host.name}"
+    if flaw in get_args(resolvers.Flaw):  # a later release may have others
+        [condition] = resolvers.conditions([(name, flaw)])
+        what, remedy = condition.what, condition.remedy
+    yield Finding("warning", "caller_dns", f"The host {host.name} {what}.", f"Remedy: {remedy}.")
+
+
+def is_cut_off(facts: Facts, host: Host, callee: Json) -> bool:
+    """Return whether calls to an instance need a tunnel that either end finds silent."""
+    owner = facts.fleet.hosts.named(callee.get("host") or "")
+    if owner is None or reach.CLUSTER_ADDRESS not in callee["meta"]:
+        return False
+    return owner.name in host.network.silent_peers or host.name in owner.network.silent_peers
+
+
+def about_tunnel(facts: Facts, host: Host, callee: Json) -> Iterator[Finding]:
+    """Yield what breaks, or may break, the calls to a cluster address on another host."""
+    ends = {host.name, callee.get("host") or ""}
+    if is_cut_off(facts, host, callee):
+        message = f"The tunnel between {host.name} and {callee['host']} carries no responses."
+        yield Finding("error", "silent_tunnel", message, "Run `discovery status` on both hosts for the cause.")
+        return
+    for end in sorted(ends):
+        for condition in facts.conditions.get(end, ()):
+            if condition["name"] not in _ON_THE_WAY or condition["kind"] != "problem":
+                continue
+            peers = set(re.findall(r"[\w.-]+", condition["what"])).intersection(facts.fleet.hosts.names())
+            if condition["name"] == "overlay_tunnel" and peers and peers.isdisjoint(ends):
+                continue  # it concerns the tunnel to a third host
+            message = f"The host {end} {condition['what']}."
+            yield Finding("warning", "host_condition", message, f"Remedy: {condition['remedy']}.")
+
+
+def about_port(facts: Facts, callees: list[Json]) -> Iterator[Finding]:
+    """Yield a finding if any of the instances does not listen on the port in the name."""
+    if facts.policy.get("use_priority"):  # a closed primary promotes no standby
+        priority = min((each["priority"] for each in callees), default=0)
+        callees = [each for each in callees if each["priority"] == priority]
+    closed = [each for each in callees if _is_closed(facts.typed_port, each)]
+    if not closed:
+        return
+    ports = sorted({port for each in closed for port in container_meta.listening_ports(each["meta"]) or ()})
+    message = f"Port {facts.typed_port} accepts no connections in {brief(each['id'] for each in closed)}. "
+    message += f"A server listens there only on {brief(ports)}." if ports else "Nothing listens there."
+    remedy = "Check the port and the container's log. The server must listen on 0.0.0.0, and not on 127.0.0.1."
+    answers = {record["data"] for record in facts.answers}
+    if len(closed) == len(callees):
+        yield Finding("error", "not_listening", message, remedy)
+    elif facts.is_answered_with_service_address:
+        yield Finding("note", "not_listening", f"{message} Such replicas get no calls at the service address.", remedy)
+    elif any(answers.intersection(instances.reach(facts, each).addresses) for each in closed):
+        yield Finding("warning", "not_listening", f"{message} The caller must try another address itself.", remedy)
+
+
+def _is_closed(port: int, view: Json) -> bool:
+    """Return whether a container is known not to listen on a port. One that it declares only for UDP is unknown."""
+    listening = container_meta.listening_ports(view["meta"])
+    declared = {f"{each['port']}/{each['protocol']}" for each in view["ports"]}
+    declared.update(view["meta"].get(reach.CLUSTER_PORTS, "").split(","))
+    is_reported = f"{port}/tcp" in declared or (0 < port < _EPHEMERAL_PORT_MIN and f"{port}/udp" not in declared)
+    return is_reported and listening is not None and f"{port}/tcp" not in listening

@@ -1,0 +1,277 @@
+"""`explain --from` judges whether a call arrives, and says from which address."""
+
+from typing import get_args
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from discovery.command import Put
+from discovery.containers.model import resolvers
+from discovery.explain import collect
+from discovery.reserved_keys import service_addresses
+from discovery.traffic import container_meta
+from discovery.traffic.projects import CallerGroup, ContainerService, GroupAddress, PrivateContainer
+from harness.fakes.container_hosts import DOCKER, container, host
+
+SHOP = CallerGroup("shop", ("net",))
+SERVICE_ADDRESS = "10.210.255.1"
+
+
+def adopted(number, *services, **network):
+    listed = tuple(ContainerService("shop", name, is_in_project=True, networks=("net",)) for name in services)
+    network = {"container_services": listed} | network
+    return host(number, DOCKER, has_overlay=True, has_private_projects=True, has_service_addresses=True, **network)
+
+
+def member(name, on, group=SHOP, *, position=2, status="ready", priority=0, **meta):
+    """Describe a private container. The keys of ``meta`` get the prefix ``container.``."""
+    id = f"{name}-{on}"
+    spec = container(id, f"h{on}", "172.17.0.2", cluster_address=f"10.210.{on}.{position}", engine="docker", **meta)
+    pairs = tuple(sorted((*spec.meta, *PrivateContainer(name, group, open_to=("blog",)).to_meta().items())))
+    return replace(spec, namespace=group.project, service=name, meta=pairs, status=status, priority=priority)
+
+
+def unmapped(name, on, reason, address="172.17.0.2"):
+    return replace(container(name, f"h{on}", address, unmapped=reason), namespace="shop", service=name)
+
+
+def finding(explanation, code):
+    [found] = [each for each in explanation["findings"] if each["code"] == code]
+    return found
+
+
+async def start(site, hosts, *specs, has_service_address=False):
+    hosts = [adopted(0), *hosts]  # so that the host hN gets the block 10.210.N.0/24
+    await site.add(hosts, *specs)
+    for each in hosts:
+        await site.client.request("PUT", f"/api/v1/agents/{each.name}/overlay", {"range": "10.210.0.0/16"})
+    if has_service_address:
+        await site.client.request("PUT", "/api/v1/settings", {"service_addresses": True})
+        record = msgspec.json.encode(service_addresses.AddressRecord(SERVICE_ADDRESS))
+        site.registry.apply(Put(service_addresses.key("shop", "db"), record))
+
+
+HOSTS = [adopted(1, "db"), adopted(2, "api")]
+DB = member("db", 1)
+API = member("api", 2, position=3)
+BLOG = member("app", 2, CallerGroup("blog", ("net",)), position=4)
+CAUSES = {
+    "label_overlay": "discovery.overlay=false",
+    "label_address": "discovery.address",
+    "internal": "internal networks",
+    "no_ipv4": "no IPv4 address",
+    "spanning_network": "no bridge",
+    "full": "no free address",
+    "no_rules": "could not install",
+    "of_a_later_release": "of_a_later_release",
+}
+
+
+def test_each_reason_of_a_host_is_tested():
+    assert set(get_args(container_meta.Unmapped)) - set(CAUSES) == {"host_network"}
+
+
+@pytest.mark.parametrize("reason", CAUSES)
+async def test_missing_cluster_address_has_only_the_reported_cause(site, reason):
+    await start(site, HOSTS, DB, API, unmapped("job", 1, reason), unmapped("cron", 2, reason))
+
+    as_callee = await site.explain("job.shop", "--from", "api.shop", code=1)
+    as_caller = await site.explain("db.shop", "--from", "cron.shop", code=1)
+
+    for explanation in (as_callee, as_caller):
+        assert [each for each, cause in CAUSES.items() if cause in explanation["verdict"]] == [reason]
+        assert explanation["findings"][0]["remedy"]
+
+
+async def test_container_without_ipv4_is_reported_by_explain_and_status(site):
+    await start(site, HOSTS, API, unmapped("db", 1, "no_ipv4", "fd00:1::2"))
+
+    explanation = await site.explain("db.shop", "--from", "api.shop", code=1)
+
+    assert "enable_ipv4" in finding(explanation, "no_ipv4")["remedy"]
+    assert any("shop/db" in each["what"] and "no IPv4 address" in each["what"] for each in await site.status())
+
+
+@pytest.mark.parametrize("on", [1, 2])
+async def test_container_with_host_networking_may_be_called(site, on):
+    await start(site, HOSTS, API, unmapped("job", on, "host_network", f"10.0.0.{on}"))
+
+    assert (await site.explain("job.shop:80", "--from", "api.shop"))["call"]["may_call"] is True
+
+
+async def test_container_with_host_networking_calls_as_its_host(site):
+    await start(site, HOSTS, DB, unmapped("job", 1, "host_network"), unmapped("cron", 2, "host_network"))
+
+    await site.explain("db.shop", "--from", "job.shop")
+    assert finding(await site.explain("db.shop", "--from", "cron.shop", code=1), "private")
+
+
+@pytest.mark.parametrize("flaw", [*get_args(resolvers.Flaw), "of_a_later_release"])
+async def test_caller_with_its_own_dns_gets_neither_permission_nor_an_answer(site, flaw):
+    await start(site, HOSTS, DB, member("api", 2, dns=flaw))
+
+    explanation = await site.explain("db.shop", "--from", "api.shop", code=1)
+
+    assert explanation["call"]["may_call"] is None
+    assert explanation["resolves"] is None
+    assert explanation["answers"] == []
+    assert "api-2" in finding(explanation, "caller_dns")["message"]
+
+
+async def test_own_dns_does_not_affect_an_address_or_a_neighbor(site):
+    await start(site, [adopted(1, "db"), adopted(2, "api")], DB, member("api", 2, dns="servers"))
+
+    await site.explain("10.210.1.2", "--from", "api.shop")
+    await site.explain("api", "--from", "api.shop")
+
+
+@pytest.mark.parametrize("silent_on", [1, 2])
+async def test_silent_tunnel_between_the_two_hosts_breaks_the_call(site, silent_on):
+    hosts = [adopted(1, "db"), adopted(2, "api")]
+    hosts[silent_on - 1] = adopted(silent_on, silent_peers=(f"h{3 - silent_on}",))
+    await start(site, hosts, DB, API)
+
+    explanation = await site.explain("db.shop", "--from", "api.shop", code=1)
+
+    assert explanation["call"]["may_call"] is False
+    assert "tunnel" in explanation["verdict"]
+
+
+async def test_replica_behind_a_silent_tunnel_leaves_the_calls_to_the_others(site):
+    await start(site, [adopted(1, "db"), adopted(3, "db"), adopted(2, silent_peers=("h1",))], DB, member("db", 3), API)
+
+    assert finding(await site.explain("db.shop", "--from", "api.shop"), "silent_tunnel")["severity"] == "warning"
+
+
+@pytest.mark.parametrize(
+    ("on", "name", "what", "may_call"),
+    [
+        ("h2", "overlay_firewall", "drops calls", None),
+        ("h1", "overlay", "cannot set up the overlay", None),
+        ("h2", "overlay_tunnel", "has no tunnel to h1, which has a public address", None),
+        ("h2", "overlay_tunnel", "keeps its tunnel to other hosts closed", None),
+        ("h2", "overlay_tunnel", "has no tunnel to h3, which has a public address", True),
+        ("h3", "overlay_firewall", "drops calls", True),
+        ("h2", "backup", "cannot write backups", True),
+    ],
+)
+async def test_only_conditions_on_the_way_put_a_call_in_doubt(site, monkeypatch, on, name, what, may_call):
+    def report(collector):
+        collector._facts.conditions = {on: [{"name": name, "what": what, "remedy": "fix it", "kind": "problem"}]}
+
+    monkeypatch.setattr(collect.Collector, "_conditions", report)
+    await start(site, [adopted(3), *HOSTS], DB, API)
+
+    explanation = await site.explain("db.shop", "--from", "api.shop", code=None)
+
+    assert explanation["call"]["may_call"] is may_call
+    assert (what in explanation["verdict"]) == (may_call is None)
+
+
+@pytest.mark.parametrize(("name", "hosts"), [("db.shop", HOSTS), ("db", [adopted(1, "db", "api")])])
+@pytest.mark.parametrize(
+    ("listening", "text"), [("80/tcp,81/tcp", "only on 80/tcp, 81/tcp"), ("none", "Nothing listens")]
+)
+async def test_closed_port_is_refused_with_the_open_ones(site, name, hosts, listening, text):
+    await start(site, hosts, member("db", 1, listening=listening), member("api", len(hosts), position=3))
+
+    explanation = await site.explain(f"{name}:5432", "--from", "api.shop", code=1)
+
+    assert explanation["call"]["may_call"] is False
+    assert text in explanation["verdict"]
+
+
+@pytest.mark.parametrize("name", ["db.shop", "db.shop:80", "db.shop:53", "db.shop:40000"])
+async def test_port_that_listens_or_is_not_reported_may_be_called(site, name):
+    await start(site, HOSTS, member("db", 1, listening="80/tcp", cluster_ports="53/udp"), API)
+
+    await site.explain(name, "--from", "api.shop")
+
+
+async def test_closed_replica_gets_no_calls_at_the_service_address(site):
+    replicas = member("db", 1, listening="80/tcp"), replace(member("db", 1, position=5, listening="none"), id="dead")
+    await start(site, HOSTS, *replicas, API, has_service_address=True)
+
+    message = finding(await site.explain("db.shop:80", "--from", "api.shop"), "not_listening")["message"]
+
+    assert "dead" in message
+    assert "no calls at the service address" in message
+
+
+async def test_closed_primary_is_not_replaced_by_a_listening_standby(site):
+    replicas = member("db", 1, listening="none"), member("db", 3, priority=1, listening="80/tcp")
+    await start(site, [adopted(3, "db"), *HOSTS], *replicas, API, has_service_address=True)
+    await site.client.request("PUT", "/api/v1/namespaces/shop/services/db", {"use_priority": True})
+
+    assert (await site.explain("db.shop:80", "--from", "api.shop", code=1))["call"]["may_call"] is False
+
+
+@pytest.mark.parametrize(
+    ("caller", "known", "address"),
+    [
+        ("api.shop", ("10.210.2.7", "10.210.2.3"), "10.210.2.3"),
+        ("api.shop", ("10.210.2.7",), "10.210.2.7"),
+        ("api.shop", (), None),
+        ("near.shop", (), "10.210.1.1"),
+        ("h1", (), "10.210.1.1"),
+        ("h2", (), "10.210.2.255"),
+        ("web.default", (), "10.210.2.1"),
+    ],
+)
+async def test_source_is_the_address_that_the_server_sees(site, caller, known, address):
+    hosts = [adopted(1, "db"), adopted(2, "api", group_addresses=tuple(GroupAddress(each, SHOP) for each in known))]
+    outsider = container("a", "h2", "172.17.0.9", cluster_address="10.210.2.9")
+    await start(site, hosts, DB, API, member("near", 1, position=3), outsider)
+    await site.run("overlay", "open", "shop", "--to", "*")
+
+    [source] = (await site.explain("db.shop", "--from", caller))["call"]["sources"]
+
+    assert source["address"] == address
+    assert source["server_host"] == "h1"
+    assert (address or "its group") in (await site.text("explain", "db.shop", "--from", caller)).stdout
+
+
+async def test_refused_call_has_no_source(site):
+    await start(site, HOSTS, DB)
+
+    assert (await site.explain("db.shop", "--from", "h2", code=1))["call"]["sources"] == []
+
+
+@pytest.mark.parametrize(("has_service_address", "answer"), [(True, SERVICE_ADDRESS), (False, "10.210.1.2")])
+async def test_unready_instances_get_only_their_own_projects_calls(site, has_service_address, answer):
+    await start(site, HOSTS, member("db", 1, status="not_ready"), API, BLOG, has_service_address=has_service_address)
+
+    own = await site.explain("db.shop", "--from", "api.shop")
+    other = await site.explain("db.shop", "--from", "app.blog", code=1)
+
+    assert [record["data"] for record in own["answers"]] == [answer]
+    assert [each for each in own["findings"] if each["severity"] == "error"] == []
+    assert "refused" not in str(own["findings"])
+    assert other["findings"][0]["code"] == "last_resort"
+    assert "publish-not-ready" not in str([own, other])
+
+
+@pytest.mark.parametrize("fields", [{"status": "draining"}, {"status": "not_ready", "priority": 1}])
+async def test_drain_or_standby_is_no_last_resort(site, fields):
+    await start(site, HOSTS, member("db", 1, **fields), API)
+
+    await site.explain("db.shop", "--from", "api.shop", code=1)
+
+
+async def test_full_name_has_no_last_resort_without_a_service_address(site):
+    await start(site, HOSTS, member("db", 1, status="not_ready"), API)
+
+    await site.explain("db.shop.svc.cluster.local", "--from", "api.shop", code=1)
+
+
+@pytest.mark.parametrize("caller", ["api.shop", "shop-api-1"])
+async def test_call_of_a_container_is_judged_without_this_hosts_resolver(site, monkeypatch, caller):
+    monkeypatch.setattr(collect, "system_resolver", lambda name: [])
+    named = replace(API, meta=tuple(sorted((*API.meta, ("container.name", "shop-api-1")))))
+    await start(site, HOSTS, DB, named)
+
+    explanation = await site.run("explain", "db", "--from", caller)
+
+    assert explanation["verdict"].startswith("shop/api may call shop/db.")
+    assert explanation["resolver"] is None
