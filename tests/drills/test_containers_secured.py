@@ -145,7 +145,6 @@ def test_setup_prints_the_setting_of_its_engine_and_a_warning(hosts):
     release = engine_survey.identify(f"unix://{n2.engine.socket}")
 
     assert Podman(release).setting([n2.machine.address], "cluster.local") in n2.output
-    assert "No other node" in n2.output  # without a resolv.conf, these machines do not forward
     assert "daemon.json" not in n2.output
     assert "equals root access" in n1.output
 

@@ -15,7 +15,6 @@ from typing import NamedTuple
 
 import pytest
 
-from discovery.cli.setup.name_servers import OPTIONS_FOR_ONE_SERVER
 from harness.cluster.container_site import TIMEOUT_S, Site
 from harness.cluster.debian_hosts import (
     DOCKER_28,
@@ -171,10 +170,6 @@ class TestThreeEngines:
                 check_no_answer()
                 for caller in None, f"{MUSL}-default", f"{GLIBC}-default":
                     assert call(host, caller, name, port=PORT, count=CALLS) == {"web-n1-0": CALLS}, caller
-                if host.name != "n1":  # `init` prints no second name server
-                    host.output("systemctl stop discovery")
-                    [result] = call(host, f"{MUSL}-both", name, protocol="lookup")
-                    assert result.startswith(ERROR)
                 host.output("systemctl restart discovery")
                 wait_until_healthy(host)
                 host.output(f"{engine} start own; {engine} kill own; {engine} rm --force own")
@@ -220,12 +215,11 @@ class TestThreeEngines:
 
     def test_addresses_swapped_during_a_short_stop_are_never_served(self, cluster: Cluster) -> None:
         host = cluster.hosts["n1"]
-        only_own_daemon = f"--dns {host.address}"  # a second name server would still have the old addresses
         for name in "left", "right":
             start(host, name, service=name)
         eventually(lambda: call(host, "left", "right") == {"right": 1}, TIMEOUT_S, "the registrations")
         old_address = call(host, "left", "left", protocol="lookup")
-        with steady_calls(host, "left", only_own_daemon, image=GLIBC) as results:
+        with steady_calls(host, "left", image=GLIBC) as results:
             host.output("systemctl stop discovery; docker kill left right; docker start right; docker start left")
             # A slow engine keeps the tracker from being first by chance.
             host.output("systemctl kill --kill-whom=main --signal=STOP docker; systemctl start --no-block discovery")
@@ -239,33 +233,22 @@ class TestThreeEngines:
         other = next(each for each in cluster.hosts.values() if each is not host)
         check_restarts(host, other, f"web-{host.name}")
 
-    @pytest.mark.parametrize("name", ["n2", "n3"])
-    def test_second_name_server_answers_while_the_daemon_is_stopped(self, cluster: Cluster, name: str) -> None:
-        host = cluster.hosts[name]
-        wait_until_healthy(cluster.hosts["n1"])
-        host.output("systemctl stop discovery")
-        try:
-            assert host.output(f"ss -Hlntu src {host.address}:53") == ""
-            for caller in CALLERS:
-                assert call(host, caller, "web-n1", port=PORT) == {"web-n1-0": 1}, caller
-                assert call(host, caller, "cart.shop", port=PORT) == {"web-n1-0": 1}, caller
-                assert call(host, caller, OUTSIDE_NAME, protocol="lookup") == {OUTSIDE_ADDRESS: 1}, caller
-        finally:
-            host.output("systemctl start discovery")
-
-    def test_repeated_init_offers_the_first_host_a_second_name_server(self, cluster: Cluster) -> None:
-        first, *others = cluster.hosts.values()
+    def test_engine_with_a_second_name_server_is_not_restarted(self, cluster: Cluster) -> None:
+        first = cluster.hosts["n1"]
         wait_until_healthy(first)
         applied = first.output(f"cat {DOCKER_SETTINGS}")
-        of_a_lone_node = json.loads(applied) | {"dns": [first.address], "dns-opts": OPTIONS_FOR_ONE_SERVER}
-        first.write(DOCKER_SETTINGS, json.dumps(of_a_lone_node))
+        previous = {
+            "dns": [first.address, cluster.hosts["n2"].address],
+            "dns-search": json.loads(applied)["dns-search"],
+        }
+        pid = first.show("MainPID", "docker")
+        first.write(DOCKER_SETTINGS, json.dumps(previous))
         try:
-            printed = first.output("discovery init --systemd --containers")
+            for command in "setup-engine --yes", "status":
+                assert "`discovery setup-engine --replace`" in first.output(f"discovery {command}")
         finally:
             first.write(DOCKER_SETTINGS, applied)
-
-        [second] = re.findall(r"To add (\S+) as .* second name server, run `discovery setup-engine --replace`", printed)
-        assert second in [host.address for host in others]
+        assert first.show("MainPID", "docker") == pid
 
     def test_repeated_init_keeps_the_dns_port_open_while_it_restarts_the_daemon(self, cluster: Cluster) -> None:
         host = cluster.hosts["n1"]
@@ -347,8 +330,6 @@ def test_lone_node_and_edge_on_public_addresses(tmp_path: Path) -> None:
 
         check_restarts(node, edge, "web-n1")
         check_restarts(edge, node, "web-worker")
-        edge.output("systemctl stop discovery")
-        check_names(edge)
 
 
 def test_routed_subnets_of_docker_28_as_the_manual_says(tmp_path: Path) -> None:

@@ -356,7 +356,7 @@ def join(token: str | None, edge: bool, token_file: str | None, as_json: bool, *
     Verifies the cluster against the CA that TOKEN pins, writes the configuration and a client profile, and starts the
     daemon. Returns once the daemon is ready, and a node votes.
     """
-    from discovery.cli.setup import steps  # imported late to keep --help and completion quick
+    from discovery.cli.setup import overlay, steps  # imported late to keep --help and completion quick
 
     for value in flags["containers"]:  # in `--containers TOKEN`, the option has taken the token for its value
         if token is None and _is_token(value):
@@ -383,8 +383,12 @@ def join(token: str | None, edge: bool, token_file: str | None, as_json: bool, *
         daemon = steps.join(settings, parsed, progress)
         profile_file = daemon.write_profile()
         notes, end = _closing_texts(daemon, settings)
-        summary = _summary(daemon, profile_file) + notes
+        progress.label = "checking the tunnel"
+        obstacle = overlay.behind_nat(daemon)
+        summary = _summary(daemon, profile_file, is_cut_off=obstacle is not None) + notes
     click.echo(f"{summary}\n{end}", nl=False, err=as_json)
+    if obstacle:
+        output.warn(f"{daemon.config.id} {obstacle.what}; {obstacle.remedy}")
     if as_json:
         output.print_json(_document(daemon, profile_file))
 
@@ -428,8 +432,8 @@ def set_address(
         settings: list[str] = []
         if old not in ("", ip) and daemon.config.containers.engines:
             servers = engine_setting.choose_servers(daemon)
-            resolver_note = resolver_setting.instructions(daemon.layout, daemon.config, servers) if servers.best else ""
-            settings += filter(None, [containers.second_server_note(servers), resolver_note])
+            if servers and (note := resolver_setting.instructions(daemon.layout, daemon.config, servers)):
+                settings.append(note)
             settings += engine_setting.instructions(daemon, servers, must_replace=True)
         rules = firewall_instructions(daemon)
         is_alone = not daemon.is_edge and len(daemon.members()) == 1
@@ -458,9 +462,9 @@ def set_address(
 def setup_engine(replace: bool, yes: bool, config_dir: Path | None) -> None:
     """Make Docker or Podman resolve names through this host.
 
-    Adds the setting that `init` and `join` print to the engine's file, and keeps a backup of the file. Docker then
-    restarts; if containers are running, the command asks first. If Docker does not start, the previous file comes back.
-    Running the command again is harmless.
+    Adds the setting that `init` and `join` print to the engine's file, and keeps a backup of the file. Containers keep
+    the host's search domains. Docker then restarts. If containers are running or would lose DNS, the command asks
+    first. If Docker does not start, the previous file comes back. Running the command again is harmless.
     """
     from discovery.cli.setup import containers, engine_setting  # imported late to keep --help and completion quick
 
@@ -615,12 +619,12 @@ def _closing_texts(daemon: LocalDaemon, settings: Options) -> tuple[str, str]:
 
     config = daemon.config
     notes = firewall_instructions(daemon)
-    servers = engine_setting.NameServers()
+    servers: list[str] = []
     if settings.engines:
         servers = engine_setting.choose_servers(daemon)
-        notes += [containers.summary(daemon), containers.second_server_note(servers)]
+        notes.append(containers.summary(daemon))
     notes.append(containers.hint(config))
-    if servers.best or (settings.systemd and not config.containers.engines):
+    if servers or (settings.systemd and not config.containers.engines):
         notes.append(resolver_setting.instructions(daemon.layout, config, servers))
     end = [overlay.summary(daemon) if settings.engines else "", *engine_setting.instructions(daemon, servers)]
     return "".join(f"\n\n{text}" for text in notes if text), "".join(f"\n{text}\n" for text in end if text)
@@ -663,7 +667,7 @@ def _document(daemon: LocalDaemon, profile_file: Path) -> dict[str, object]:
     }
 
 
-def _summary(daemon: LocalDaemon, profile_file: Path) -> str:
+def _summary(daemon: LocalDaemon, profile_file: Path, *, is_cut_off: bool = False) -> str:
     from discovery.cli.setup import runners
 
     config = daemon.config
@@ -674,7 +678,9 @@ def _summary(daemon: LocalDaemon, profile_file: Path) -> str:
         ("profile", profile_file),
         *runners.installed(daemon.layout, daemon.is_edge).instructions(),  # a repeated command may omit --systemd
     ]
-    text = f"{config.id} is ready as {'an edge' if daemon.is_edge else 'a voting node'}\n{output.fields(rows)}"
+    role = "an edge" if daemon.is_edge else "a voting node"
+    state = f"has joined as {role}, but NAT blocks its container network" if is_cut_off else f"is ready as {role}"
+    text = f"{config.id} {state}\n{output.fields(rows)}"
     if profile.find() != profile_file:
         text += f"\n\nTo use this profile, run: export {profile.VARIABLE}={shlex.quote(str(profile_file))}"
     return text

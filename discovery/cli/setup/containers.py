@@ -44,9 +44,6 @@ _NO_NAME_SERVER: Final = Condition(
     "advice",
 )
 _UNIX: Final = "unix://"
-_NO_SECOND_SERVER: Final = """\
-No other node of this version forwards queries for this host on port 53, so its containers cannot resolve names while
-this daemon is stopped. To add a second name server, see docs/deploy/hosts.md#a-second-name-server."""
 
 
 def _usual_sockets() -> list[Path]:
@@ -186,12 +183,6 @@ def summary(daemon: LocalDaemon) -> str:
         f"{which} are registered from {', '.join(containers.engines)}.\n"
         f"Access to an engine's socket equals root access, and {who} has it."
     )
-
-
-def second_server_note(servers: engine_setting.NameServers) -> str:
-    """Return a paragraph if this host's containers have only one name server, although there are other nodes."""
-    lacks_second = bool(servers.nodes) and len(servers.best) == 1
-    return _NO_SECOND_SERVER if lacks_second else ""
 
 
 def advice(

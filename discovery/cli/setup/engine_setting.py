@@ -5,11 +5,9 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
-from urllib.parse import urlsplit
 
 from discovery.cli.common import output
 from discovery.cli.setup import engine_survey, name_servers, preflight, programs, runners
@@ -17,6 +15,7 @@ from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.layout import Layout, keep_copy, rewrite, write_setting
 from discovery.cli.setup.local import LocalDaemon
 from discovery.cli.setup.name_servers import COMMAND, Docker, Engine
+from discovery.containers.model import resolvers
 from discovery.containers.model.releases import Feature
 from discovery.system import atomic_file, user_files
 from discovery.text import brief, printable
@@ -26,38 +25,10 @@ NAMES_SHOWN_MAX: Final = 10
 _UNIX: Final = "unix://"
 
 
-@dataclass(frozen=True)
-class NameServers:
-    """The name servers for this host's containers.
-
-    Args:
-        best: this host, and another node if one can stand in for it. It is empty if this host serves them no DNS.
-        nodes: the addresses of the other nodes.
-    """
-
-    best: Sequence[str] = ()
-    nodes: Sequence[str] = ()
-
-    def keeping(self, current: object) -> Sequence[str]:
-        """Return an engine's present name servers if they work, so that a new node does not cost a restart."""
-        if not self.best or not isinstance(current, list) or current[:1] != [self.best[0]]:
-            return self.best
-        is_of_cluster = all(server in self.nodes or server in self.best for server in current[1:])
-        return current if is_of_cluster else self.best
-
-
-def choose_servers(daemon: LocalDaemon) -> NameServers:
-    """Return the name servers for the containers of a running daemon."""
-    config = daemon.config
-    own = name_servers.own(config, daemon.address())
-    if not own:
-        return NameServers()
-    others = [member for member in daemon.members() if member["id"] != config.id and member["http"]]
-    if daemon.external_urls():  # this host reaches no node's DNS port
-        others = []
-    nodes = {member["id"]: urlsplit(member["http"]).hostname for member in others}
-    second = name_servers.find_second(config.id, nodes)
-    return NameServers([own, second] if second else [own], list(nodes.values()))
+def choose_servers(daemon: LocalDaemon) -> list[str]:
+    """Return the name servers for the containers of a running daemon: its host, or none if it serves them no DNS."""
+    own = name_servers.own(daemon.config, daemon.address())
+    return [own] if own else []
 
 
 def has_usual_files(url: str) -> bool:
@@ -66,49 +37,119 @@ def has_usual_files(url: str) -> bool:
     return url.startswith(_UNIX) and socket in (DOCKER_SOCKET, runners.PODMAN_SOCKET)
 
 
-def changes(engine: Engine, current: Mapping[str, Any], servers: Sequence[str], zone: str) -> dict[str, Any]:
-    """Return the keys that need another value. ``None`` removes one. A list may go on with the operator's own items."""
-    needed: dict[str, Any] = {}
-    for key, wanted in engine.keys(servers, zone).items():
+def _obstacle(engine: Engine, url: str) -> str:
+    return engine.obstacle() if has_usual_files(url) else f"the files of {url} are in an unknown place"
+
+
+def _items(value: object) -> list[Any]:
+    return value if isinstance(value, list) else []
+
+
+def _domains(engine: Engine, current: Mapping[str, Any], zone: str) -> tuple[list[str], list[str]]:
+    """Return the outside search domains that containers keep, and those that they lose."""
+    chosen = _items(current.get(engine.search_key))
+    if chosen == ["."]:  # the operator wants none
+        return [], []
+    kept, lost = name_servers.outside_domains(chosen, zone)
+    if kept or lost:  # the engine's list already replaces the host's
+        return kept, lost
+    return name_servers.outside_domains(name_servers.host_resolver().search, zone)
+
+
+def _changes(
+    engine: Engine, current: Mapping[str, Any], servers: Sequence[str], zone: str
+) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the keys that need another value, and all that would get one with ``--replace``.
+
+    A setting that works costs no restart, although it lacks a domain of the host or has a second name server.
+    """
+    domains, _ = _domains(engine, current, zone)
+    best = engine.keys(servers, zone, domains)
+    if servers:
+        options = map(str, _items(current.get(engine.options_key)))
+        own_options = [option for option in options if not option.startswith(("timeout:", "attempts:"))]
+        best[engine.options_key] = [*name_servers.OPTIONS, *own_options]
+
+    lacking = set()
+    for key, least in engine.keys(servers, zone).items():
         value = current.get(key)
-        if isinstance(value, list) and key != engine.servers_key:
-            value = value[: len(wanted)]
-        if value != wanted:
-            needed[key] = wanted
-    has_long_timeout = current.get(engine.options_key) == name_servers.OPTIONS_FOR_ONE_SERVER
-    if engine.servers_key in needed and len(servers) > 1 and has_long_timeout:  # it would delay the second server
-        needed[engine.options_key] = None
-    return needed
+        if isinstance(value, list):
+            value = value[: len(least)]
+        if value != least:
+            lacking.add(key)
+    if len(_items(current.get(engine.servers_key))) > 1:
+        if lacking.isdisjoint({engine.servers_key, engine.search_key}):
+            lacking.discard(engine.options_key)  # a long timeout would delay the second server
+        else:
+            lacking.add(engine.servers_key)
+    differing = {key: value for key, value in best.items() if current.get(key) != value}
+    return {key: value for key, value in differing.items() if key in lacking}, differing
 
 
-def instructions(daemon: LocalDaemon, servers: NameServers, *, must_replace: bool = False) -> list[str]:
+def _losses(engine: Engine, url: str, current: Mapping[str, Any], needed: Mapping[str, Any], zone: str) -> list[str]:
+    """Return what stops working in containers because of the keys ``needed``, each with its remedy."""
+    lines = []
+    if engine.servers_key in needed:
+        networks = engine_survey.networks(url).items()
+        kinds = {name: resolvers.unreachable_kind(network, engine.release) for name, network in networks}
+        if names := [f"{name} ({kind})" for name, kind in sorted(kinds.items()) if kind]:
+            lines.append(
+                f"Containers on these networks may not reach this host, and would then resolve no outside name: "
+                f"{brief(names, NAMES_SHOWN_MAX)}.\nTo avoid that, {resolvers.OWN_SERVER_REMEDY}."
+            )
+    _, lost = _domains(engine, current, zone)
+    if engine.search_key in needed and lost:
+        lines.append(
+            f"Containers lose the search domains {printable(brief(lost))}, which are invalid or make the list too "
+            "long.\nUse full names there."
+        )
+    ndots = name_servers.host_resolver().ndots
+    if engine.options_key in needed and not current.get(engine.options_key) and ndots > 1:
+        lines.append(
+            f"Containers lose this host's option ndots:{ndots}, with which services would hide a project's own names."
+            "\nTo keep it in a container, pass --dns-option, or `dns_opt:` in Compose."
+        )
+    return lines
+
+
+def _by_hand(engine: Engine, servers: Sequence[str], zone: str) -> str:
+    domains, _ = _domains(engine, {}, zone)
+    return engine.setting(servers, zone, domains)
+
+
+def instructions(daemon: LocalDaemon, servers: Sequence[str], *, must_replace: bool = False) -> list[str]:
     """Return a paragraph for each configured engine that lacks its setting. Warn about those that do not respond."""
     config = daemon.config
     paragraphs = []
-    for url in config.containers.engines if servers.best or config.containers.overlay else ():
+    for url in config.containers.engines if servers or config.containers.overlay else ():
         try:
             engine = name_servers.engine_of(engine_survey.identify(url), config)
         except engine_survey.NoEngine as error:
             output.warn(f"{error}; to see its setting, start it and repeat `init` or `join` with --containers")
             continue
-        command = ""
-        if has_usual_files(url):
+        if _obstacle(engine, url):
+            paragraphs.append(_by_hand(engine, servers, config.zone))
+            continue
+        current: Mapping[str, Any] = {}
+        with contextlib.suppress(user_files.InvalidFile):  # the command says what is wrong with the file
+            current = engine.current()
+        needed, differing = _changes(engine, current, servers, config.zone)
+        if needed:
+            domains, _ = _domains(engine, current, config.zone)
             command = daemon.layout.command(COMMAND, replace=must_replace)
-            with contextlib.suppress(user_files.InvalidFile):  # the command says what is wrong with the file
-                current = engine.current()
-                kept = servers.keeping(current.get(engine.servers_key))
-                if engine.has_setting and not changes(engine, current, kept, config.zone):
-                    paragraphs.append(_offer_second_server(daemon.layout, kept, servers))
-                    continue
-        paragraphs.append(engine.setting(servers.best, config.zone, command))
+            paragraphs.append(engine.setting(servers, config.zone, domains, command))
+        else:
+            paragraphs.append(_offer(daemon.layout, engine, differing))
     return list(filter(None, dict.fromkeys(paragraphs)))
 
 
-def _offer_second_server(layout: Layout, kept: Sequence[str], servers: NameServers) -> str:
-    if len(kept) >= len(servers.best):
+def _offer(layout: Layout, engine: Engine, keys: Collection[str]) -> str:
+    """Return how to get the changes that can wait, or an empty string."""
+    purposes = {engine.servers_key: "only this host as name server", engine.search_key: "this host's search domains"}
+    purpose = " and ".join(text for key, text in purposes.items() if key in keys)
+    if not purpose:
         return ""
-    command = layout.command(COMMAND, replace=True)
-    return f"To add {servers.best[1]} as the containers' second name server, run `{command}`."
+    return f"To give {engine.name}'s containers {purpose}, run `{layout.command(COMMAND, replace=True)}`."
 
 
 def apply(daemon: LocalDaemon, *, may_replace: bool, is_confirmed: bool) -> Iterator[str]:
@@ -116,11 +157,11 @@ def apply(daemon: LocalDaemon, *, may_replace: bool, is_confirmed: bool) -> Iter
 
     Args:
         may_replace: replace the values that differ.
-        is_confirmed: do not ask before Docker restarts with running containers.
+        is_confirmed: do not ask before containers lose something, or Docker restarts with running ones.
     """
     config = daemon.config
     servers = choose_servers(daemon)
-    if not servers.best:
+    if not servers:
         output.warn("this host serves no DNS on port 53; repeat `init` or `join` with --containers to see why")
     obstacles = []
     for url in config.containers.engines:
@@ -129,21 +170,25 @@ def apply(daemon: LocalDaemon, *, may_replace: bool, is_confirmed: bool) -> Iter
         except engine_survey.NoEngine as error:
             obstacles.append(f"{error}; start it, then run this command again")
             continue
-        by_hand = engine.setting(servers.best, config.zone)
-        obstacle = engine.obstacle() if has_usual_files(url) else f"the files of {url} are in an unknown place"
-        if not by_hand:
+        keys = engine.keys(servers, config.zone)
+        if not keys:
             continue
-        if obstacle:
-            obstacles.append(f"cannot configure {engine.name}, because {obstacle}\n{by_hand}")
+        if obstacle := _obstacle(engine, url):
+            lines = [f"cannot configure {engine.name}, because {obstacle}", _by_hand(engine, servers, config.zone)]
+            obstacles += [*lines, *_losses(engine, url, {}, keys, config.zone)]
             continue
 
         current = engine.current()
-        kept = servers.best if may_replace else servers.keeping(current.get(engine.servers_key))
-        needed = changes(engine, current, kept, config.zone)
-        if not may_replace:
+        needed, differing = _changes(engine, current, servers, config.zone)
+        if may_replace:
+            needed = differing
+        else:
             _refuse_to_replace(engine, current, needed)
-        yield _change(engine, url, needed, is_confirmed) if needed else _describe_unchanged(engine)
-        if offer := _offer_second_server(daemon.layout, kept, servers):
+        if needed:
+            yield _change(engine, url, needed, _losses(engine, url, current, needed, config.zone), is_confirmed)
+        else:
+            yield _describe_unchanged(engine)
+        if offer := _offer(daemon.layout, engine, differing.keys() - needed.keys()):
             yield offer
     if obstacles:  # last, so that one engine does not keep another from its setting
         raise SetupError("\n".join(obstacles))
@@ -155,7 +200,7 @@ def _refuse_to_replace(engine: Engine, current: Mapping[str, Any], needed: Mappi
             f"  {key} in {engine.file_of(key)} is {json.dumps(current[key], default=str)}, not {json.dumps(value)}"
         )
         for key, value in needed.items()
-        if current.get(key) and value is not None
+        if current.get(key)
     ]
     if lines:
         hint = (
@@ -167,26 +212,27 @@ def _refuse_to_replace(engine: Engine, current: Mapping[str, Any], needed: Mappi
 
 def _describe_unchanged(engine: Engine) -> str:
     if isinstance(engine, Docker) and engine.has_newer_file():
-        output.warn(f"{engine.file} has changed since Docker started; to apply it, run `systemctl restart docker`")
+        output.warn(f"{engine.file} has changed since Docker started; to apply it, restart Docker")
     return f"{engine.name} already has the setting"
 
 
-def _change(engine: Engine, url: str, needed: Mapping[str, Any], is_confirmed: bool) -> str:
+def _change(engine: Engine, url: str, needed: Mapping[str, Any], losses: Sequence[str], is_confirmed: bool) -> str:
     """Write the keys, and make the engine read them. If that fails, put its file back."""
     is_docker = isinstance(engine, Docker)
     must_restart = is_docker and programs.succeeds("systemctl", "is-active", "docker.service")
-    if must_restart and not is_confirmed:
-        _confirm_restart(url)
+    stops = _restart_effects(url) if must_restart and not is_confirmed else []
+    if losses or stops:
+        preflight.confirm([*losses, *stops], "restart Docker" if stops else f"configure {engine.name}", is_confirmed)
 
     file = Path(os.path.realpath(engine.file))
     backup = _write(file, engine.edited(needed))
     lines = [f"changed {engine.file}" + (f", and kept the previous file as {backup}:" if backup else ":")]
-    lines += [f"  {key}: {'removed' if value is None else json.dumps(value)}" for key, value in needed.items()]
+    lines += [f"  {key}: {json.dumps(value)}" for key, value in needed.items()]
     if must_restart:
         _restart_docker(engine, file, backup)
         lines.append("restarted Docker. Containers without a restart policy stay stopped until you start them")
     elif is_docker:
-        lines.append("Docker does not run as docker.service, so restart it yourself")
+        lines.append("systemd does not run Docker under its usual name, so restart it yourself")
     else:
         # Podman's API reads its files once, and the tracker keeps it running. Containers outlast its restart.
         programs.succeeds("systemctl", "try-restart", "podman.service")
@@ -194,15 +240,14 @@ def _change(engine: Engine, url: str, needed: Mapping[str, Any], is_confirmed: b
     return "\n".join(lines)
 
 
-def _confirm_restart(url: str) -> None:
+def _restart_effects(url: str) -> list[str]:
     names = sorted(container.name for container in engine_survey.running(url))
     if not names:
-        return
-    lines = [
+        return []
+    return [
         f"Docker must restart, which stops its running containers: {brief(names, NAMES_SHOWN_MAX)}",
         "Only those with a restart policy start again. With live-restore, all keep running with their old setting.",
     ]
-    preflight.confirm(lines, "restart Docker")
 
 
 def _write(file: Path, text: str) -> Path | None:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from discovery.cli.setup.errors import SetupError
 from discovery.config.schema import Config
 from discovery.containers.model import resolvers
-from discovery.containers.model.container import Container
+from discovery.containers.model.container import Container, EngineNetwork
 from discovery.containers.model.releases import Release
 from discovery.system import user_files
 
@@ -57,6 +57,14 @@ def survey(url: str) -> Survey:
 def running(url: str, *, reads_variables: bool = False) -> list[Container]:
     """Return the running containers of the engine at a URL, as the tracker sees them. Raises NoEngine."""
     return _ask(url, _inspect_running, reads_variables=reads_variables)
+
+
+def networks(url: str) -> dict[str, EngineNetwork]:
+    """Return the networks of the engine at a URL, by name. There are none if a socket proxy refuses the request."""
+    try:
+        return _ask(url, lambda engine: engine.list_networks())
+    except NoEngine:
+        return {}
 
 
 async def _inspect_running(engine: Engine) -> list[Container]:

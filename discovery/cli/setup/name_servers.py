@@ -1,4 +1,4 @@
-"""The name servers of a host's containers: choose them, print the engines' settings, and check what is in effect.
+"""The name server of a host's containers: choose it, print the engines' settings, and check what is in effect.
 
 Docker's setting also has the key that the overlay needs, so that one restart of Docker applies both.
 """
@@ -7,16 +7,13 @@ from __future__ import annotations
 
 import contextlib
 import json
+import re
 import shlex
-import socket
-import time
-import zlib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from discovery import __version__
 from discovery.cli.setup import toml_edit
 from discovery.conditions import Condition
 from discovery.config.addresses import WILDCARDS, is_loopback, listen_address
@@ -27,19 +24,23 @@ from discovery.containers.model.container import Container
 from discovery.containers.model.releases import Feature, Release
 from discovery.naming.private_names import SHORT_NAMES_DOMAIN
 from discovery.network.kernel.rules import ALLOWED_MARK
-from discovery.system import user_files
-from discovery.system.dns_probe import ask
+from discovery.syntax import resolv_conf
+from discovery.system import host, user_files
 from discovery.system.user_files import InvalidFile
+from discovery.text import brief
 
 DOCKER_FILE: Final = Path("/etc/docker/daemon.json")
 DOCKER_PID_FILE: Final = Path("/run/docker.pid")
 PODMAN_FILE: Final = Path("/etc/containers/containers.conf.d/discovery.conf")
-SEARCH_S: Final = 3.0  # a node's DNS workers need a moment to learn of a host that has just joined
-SEARCH_INTERVAL_S: Final = 0.25
+RESOLVED_FILE: Final = Path("/run/systemd/resolve/resolv.conf")
+SEARCH_CHARS_MAX: Final = 200  # musl ignores a line of over 254 characters, and the engine's domains come first
 # The queries of a restart wait for the next daemon. By default, musl gives up after 5 s.
-OPTIONS_FOR_ONE_SERVER: Final = ["timeout:15", "attempts:4"]
+OPTIONS: Final = ["timeout:15", "attempts:4"]
 COMMAND: Final = "discovery setup-engine"
 _REMEDY: Final = f"run `{COMMAND}` as root on that host"
+_RESOLVED_STUB: Final = "127.0.0.53"
+_LABEL: Final = r"[a-z0-9]([a-z0-9-]*[a-z0-9])?"
+_DOMAIN: Final = re.compile(rf"(?=.*[a-z]){_LABEL}(\.{_LABEL})*")  # Docker does not start with any other
 _MARK_KEY: Final = "bridge-accept-fwmark"
 _MARK: Final = f"{ALLOWED_MARK}/{ALLOWED_MARK}"
 _NEXT_STEP: Final = """\
@@ -52,8 +53,8 @@ _DOCKER_COMMAND: Final = f"""{_NEXT_STEP}\
 It adds these keys to {{file}}, and restarts Docker. If containers are running, it asks first:
   {{keys}}"""
 _DOCKER_SETTING: Final = """\
-To {purpose}, add these keys to {file}. Then run
-`systemctl restart docker`, which stops the running containers:
+To {purpose}, add these keys to Docker's configuration file.
+Then restart Docker, which stops the running containers:
   {keys}"""
 _PODMAN_COMMAND: Final = f"""{_NEXT_STEP}\
 It puts this in {{file}}:
@@ -78,7 +79,9 @@ class Docker:
     has_overlay: bool = False
 
     name = "Docker"
+    own_domains = ()
     servers_key = "dns"
+    search_key = "dns-search"
     options_key = "dns-opts"
     has_setting = True
 
@@ -91,23 +94,19 @@ class Docker:
         """Return the file that sets a key."""
         return DOCKER_FILE
 
-    def keys(self, servers: Sequence[str], zone: str) -> dict[str, Any]:
-        """Return the setting for these name servers. Without any, it has only what the overlay needs."""
-        keys: dict[str, Any] = {}
-        if servers:
-            keys = {self.servers_key: list(servers), "dns-search": search_list(zone)}
-        if len(servers) == 1:
-            keys[self.options_key] = OPTIONS_FOR_ONE_SERVER
+    def keys(self, servers: Sequence[str], zone: str, domains: Sequence[str] = ()) -> dict[str, Any]:
+        """Return the setting. Without a name server, it has only what the overlay needs."""
+        keys = _dns_keys(self, servers, zone, domains)
         if self._needs_mark:
             keys[_MARK_KEY] = _MARK
         return keys
 
-    def setting(self, servers: Sequence[str], zone: str, command: str = "") -> str:
+    def setting(self, servers: Sequence[str], zone: str, domains: Sequence[str] = (), command: str = "") -> str:
         """Return the instructions for :meth:`keys`, with the command that applies them if there is one."""
-        keys = self.keys(servers, zone)
+        keys = self.keys(servers, zone, domains)
         purposes = {self.servers_key: "resolve names through this host", _MARK_KEY: "accept the overlay's calls"}
         purpose = "make containers " + " and ".join(text for key, text in purposes.items() if key in keys)
-        template = _DOCKER_COMMAND if command and not self.obstacle() else _DOCKER_SETTING
+        template = _DOCKER_COMMAND if command else _DOCKER_SETTING
         return (
             template.format(purpose=purpose, command=command, file=DOCKER_FILE, keys=json.dumps(keys)) if keys else ""
         )
@@ -115,7 +114,7 @@ class Docker:
     def obstacle(self) -> str:
         """Return why a command cannot apply the setting, or an empty string."""
         if not DOCKER_PID_FILE.exists():
-            return f"it has not written {DOCKER_PID_FILE}, so its files may be in another place too"
+            return "it keeps its files in an unknown place, as the snap does"
         return "its command line has --dns or --config-file" if _has_docker_flag("--dns") else ""
 
     def current(self) -> dict[str, Any]:
@@ -123,10 +122,8 @@ class Docker:
         return _read_docker_keys()
 
     def edited(self, changes: Mapping[str, Any]) -> str:
-        """Return the text of :attr:`file` with other values, where ``None`` removes a key. Raises InvalidFile."""
-        keys = _read_docker_keys() | dict(changes)
-        removed = [key for key, value in changes.items() if value is None]
-        return json.dumps({key: value for key, value in keys.items() if key not in removed}, indent=2) + "\n"
+        """Return the text of :attr:`file` with other values. Raises InvalidFile."""
+        return json.dumps(_read_docker_keys() | dict(changes), indent=2) + "\n"
 
     def has_newer_file(self) -> bool:
         """Return whether the file has changed since Docker started."""
@@ -139,7 +136,7 @@ class Docker:
 
     def harm(self, server: str, containers: Sequence[Container]) -> Condition | None:
         """Return which calls fail because of the setting. Raises OSError or ValueError."""
-        if not self._needs_mark or _read_docker_keys().get(_MARK_KEY) == _MARK:
+        if not self._needs_mark or not DOCKER_PID_FILE.exists() or _read_docker_keys().get(_MARK_KEY) == _MARK:
             return None
         what = f"runs {self.release}, which drops the overlay's calls to its containers without {_MARK_KEY}"
         remedy = f'{_REMEDY}, which adds "{_MARK_KEY}": "{_MARK}" to {DOCKER_FILE} and restarts Docker'
@@ -147,8 +144,6 @@ class Docker:
 
     def flaw(self, server: str) -> str:
         """Return what is wrong with the name servers' setting, or an empty string. Raises OSError or ValueError."""
-        if _has_docker_flag("--dns"):
-            return ""
         keys = _read_docker_keys()
         if server not in _list_at(keys, "dns"):
             return f"{DOCKER_FILE} does not have {server} in dns"
@@ -162,8 +157,9 @@ class Podman:
     release: Release
 
     name = "Podman"
-    own_domain = "dns.podman"  # of the containers on a network; `dns_searches` would replace it
+    own_domains = ("dns.podman",)  # of the containers on a network; `dns_searches` would replace it
     servers_key = "dns_servers"
+    search_key = "dns_searches"
     options_key = "dns_options"
 
     @property
@@ -180,22 +176,17 @@ class Podman:
         """Return the file that sets a key. Raises InvalidFile."""
         return _podman_value(key)[0]
 
-    def keys(self, servers: Sequence[str], zone: str) -> dict[str, Any]:
-        """Return the setting for these name servers."""
-        if not servers:
-            return {}
-        keys = {self.servers_key: list(servers), "dns_searches": [self.own_domain, *search_list(zone)]}
-        if len(servers) == 1:
-            keys[self.options_key] = OPTIONS_FOR_ONE_SERVER
-        return keys
+    def keys(self, servers: Sequence[str], zone: str, domains: Sequence[str] = ()) -> dict[str, Any]:
+        """Return the setting, which is empty without a name server."""
+        return _dns_keys(self, servers, zone, domains)
 
-    def setting(self, servers: Sequence[str], zone: str, command: str = "") -> str:
+    def setting(self, servers: Sequence[str], zone: str, domains: Sequence[str] = (), command: str = "") -> str:
         """Return the instructions for :meth:`keys`, with the command that applies them if there is one."""
         if not servers:
             return ""
         if not self.has_setting:
-            return self._options_of_one_container(servers, zone)
-        lines = [f"{key} = {json.dumps(value)}" for key, value in self.keys(servers, zone).items()]
+            return self._options_of_one_container(servers, [*search_list(zone), *domains])
+        lines = [f"{key} = {json.dumps(value)}" for key, value in self.keys(servers, zone, domains).items()]
         purpose = "make new containers resolve names through this host"
         template = _PODMAN_COMMAND if command else _PODMAN_SETTING
         return template.format(purpose=purpose, command=command, file=PODMAN_FILE, keys="\n  ".join(lines))
@@ -206,26 +197,25 @@ class Podman:
 
     def current(self) -> dict[str, Any]:
         """Return the keys that the engine has. Raises InvalidFile."""
-        return {key: _podman_value(key)[1] for key in (self.servers_key, "dns_searches", self.options_key)}
+        return {key: _podman_value(key)[1] for key in (self.servers_key, self.search_key, self.options_key)}
 
     def edited(self, changes: Mapping[str, Any]) -> str:
-        """Return the text of :attr:`file` with other values, where ``None`` empties a list. Raises InvalidFile."""
+        """Return the text of :attr:`file` with other values. Raises InvalidFile."""
         text = _read(PODMAN_FILE)
         for key, value in changes.items():
             other = self.file_of(key)
             if other.parent == PODMAN_FILE.parent and other.name > PODMAN_FILE.name:
                 raise InvalidFile(other, f"sets {key}, and would override {PODMAN_FILE.name}; remove that key")
             try:
-                text = toml_edit.put(text, "containers", key, value or [])
+                text = toml_edit.put(text, "containers", key, value)
             except ValueError as error:
                 raise InvalidFile(PODMAN_FILE, str(error)) from error
         return text.lstrip("\n")
 
-    def _options_of_one_container(self, servers: Sequence[str], zone: str) -> str:
+    def _options_of_one_container(self, servers: Sequence[str], domains: Sequence[str]) -> str:
         options = [f"--dns={server}" for server in servers]
-        options += [f"--dns-search={domain}" for domain in search_list(zone)]
-        if len(servers) == 1:
-            options += [f"--dns-opt={option}" for option in OPTIONS_FOR_ONE_SERVER]
+        options += [f"--dns-search={domain}" for domain in domains]
+        options += [f"--dns-opt={option}" for option in OPTIONS]
         requirement = releases.requirement("Podman", Feature.DNS_SETTING)
         return _PODMAN_OPTIONS.format(release=self.release, requirement=requirement, options=shlex.join(options))
 
@@ -246,14 +236,12 @@ class Podman:
 
     def flaw(self, server: str) -> str:
         """Return what is wrong with the name servers' setting, or an empty string. Raises OSError or ValueError."""
-        if not self.release.supports(Feature.DNS_SETTING):
-            return ""
         _, servers = _podman_value("dns_servers")
         _, searches = _podman_value("dns_searches")
         if server not in servers:
             return f"{PODMAN_FILE} does not have {server} in dns_servers"
-        if searches and searches[0] != self.own_domain:
-            return f"dns_searches does not start with {self.own_domain}, so services hide a network's own names"
+        if searches and searches[0] not in self.own_domains:
+            return f"dns_searches does not start with {self.own_domains[0]}, so services hide a network's own names"
         return _search_flaw("dns_searches", searches)
 
 
@@ -263,6 +251,43 @@ Engine = Docker | Podman
 def search_list(zone: str) -> list[str]:
     """Return the domains that complete ``web`` and ``web.shop`` in containers."""
     return [SHORT_NAMES_DOMAIN, f"svc.{zone}"]
+
+
+def _dns_keys(engine: Engine, servers: Sequence[str], zone: str, domains: Sequence[str]) -> dict[str, Any]:
+    """Return the keys for DNS. ``domains`` follow the cluster's, so that no outside name hides a service."""
+    if not servers:
+        return {}
+    return {
+        engine.servers_key: list(servers),
+        engine.search_key: [*engine.own_domains, *search_list(zone), *domains],
+        engine.options_key: OPTIONS,
+    }
+
+
+def host_resolver() -> resolv_conf.ResolvConf:
+    """Return what the engines give their containers without the setting."""
+    conf = resolv_conf.parse("", {})
+    with contextlib.suppress(InvalidFile):
+        conf = resolv_conf.parse(user_files.read_text(host.RESOLVER_FILE, errors="replace"), {})
+        if conf.nameservers == (_RESOLVED_STUB,):  # the engines then read this file, and a static stub has no domains
+            search = resolv_conf.parse(user_files.read_text(RESOLVED_FILE, errors="replace"), {}).search
+            conf = conf._replace(search=(*conf.search, *search))
+    return conf
+
+
+def outside_domains(domains: Iterable[object], zone: str) -> tuple[list[str], list[str]]:
+    """Return the search domains that can follow the cluster's, and those that cannot. The cluster's are in neither."""
+    ours = {"", *Podman.own_domains, *search_list(zone)}
+    kept: list[str] = []
+    lost: list[str] = []
+    for domain in dict.fromkeys(each.lower().removesuffix(".") for each in domains if isinstance(each, str)):
+        if domain in ours or domain.startswith("default.svc."):  # `setup-resolver` gives that to the host
+            continue
+        if _DOMAIN.fullmatch(domain) and len(" ".join([f"svc.{zone}", *kept, domain])) <= SEARCH_CHARS_MAX:
+            kept.append(domain)
+        else:
+            lost.append(domain)
+    return kept, lost
 
 
 def _search_flaw(key: str, domains: Sequence[object]) -> str:
@@ -349,42 +374,6 @@ def own(config: Config, address: str) -> str:
     return ""
 
 
-def find_second(host: str, nodes: Mapping[str, str]) -> str:
-    """Return the address of a node that can stand in for a host's name server, or an empty string.
-
-    Args:
-        host: the host's name. Hosts prefer different nodes, because musl sends every query to both servers.
-        nodes: the addresses or host names of the other nodes, by their IDs.
-    """
-    names = sorted(nodes, key=lambda name: zlib.crc32(f"{host} {name}".encode()))
-    deadline = time.monotonic() + SEARCH_S
-    while names and time.monotonic() < deadline:
-        for name in list(names):
-            try:
-                *_, socket_address = socket.getaddrinfo(nodes[name], DNS_PORT)[0]
-                address = str(socket_address[0])  # an engine accepts no host name
-                if _answers_alike(name, (address, DNS_PORT)):
-                    return address
-            except ConnectionRefusedError:
-                names.remove(name)
-            except OSError:
-                continue  # a packet may have been lost
-        time.sleep(SEARCH_INTERVAL_S)
-    return ""
-
-
-def _answers_alike(node: str, server: tuple[str, int]) -> bool:
-    """Return whether a server is this node, runs this version, and forwards for this host. Raises OSError.
-
-    musl takes the first response of any name server, so one that knows fewer names is worse than none.
-    """
-    return (
-        ask(server, "id.server", "TXT", "CH") == [node]
-        and ask(server, "version.server", "TXT", "CH") == [f"discovery {__version__}"]
-        and ask(server, "localhost", "A", "IN") == ["127.0.0.1"]  # the forwarder answers this without an upstream
-    )
-
-
 def advice(engine: Engine, server: str, containers: Sequence[Container] = ()) -> Iterator[Condition]:
     """Yield what an engine's setting lacks, as far as this user can see.
 
@@ -395,7 +384,15 @@ def advice(engine: Engine, server: str, containers: Sequence[Container] = ()) ->
     with contextlib.suppress(OSError, ValueError):  # the engine itself reports an invalid file
         if harm := engine.harm(server, containers):
             yield harm
-        if server and (flaw := engine.flaw(server)):
+        if not server or engine.obstacle():  # the usual files then say nothing
+            return
+        if flaw := engine.flaw(server):
             what = f"lacks the name server setting for {engine.name}'s containers: {flaw}"
             remedy = f"{_REMEDY}; see docs/guides/containers.md#set-up-a-host"
             yield Condition("container_dns", what, remedy, "advice")
+        elif others := [str(each) for each in engine.current()[engine.servers_key] if each != server]:
+            what = (
+                f"gives {engine.name}'s containers a second name server, {brief(others)}, "
+                "whose answers can be wrong for them"
+            )
+            yield Condition("container_dns", what, f"run `{COMMAND} --replace` as root on that host", "advice")

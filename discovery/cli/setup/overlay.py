@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import dataclasses
 import os
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
@@ -26,12 +28,16 @@ from discovery.containers.model.overlay_files import Report
 from discovery.containers.model.selection import Sources
 from discovery.explain.obstacles import Fleet
 from discovery.naming import environments
-from discovery.network.kernel import control
+from discovery.network.kernel import control, probes
 from discovery.network.model import plan
 from discovery.reserved_keys import overlay_blocks
-from discovery.reserved_keys.overlay_blocks import OverlayHosts
+from discovery.reserved_keys.overlay_blocks import OverlayHost, OverlayHosts
+from discovery.system import host as this_host
 from discovery.system.state_file import StateFile
+from discovery.traffic import nat
 
+PROBE_ROUNDS: Final = 3  # the peers need a moment to learn of a new host
+PROBED_PEERS_MAX: Final = 32
 _WITHOUT_NETWORK: Final = """\
 This host registers its containers without the container network. A caller that keeps the address of a removed container
 can therefore reach another one."""
@@ -80,6 +86,43 @@ def check(wanted: OverlayOptions, address: str, is_new_host: bool = False) -> No
         raise _error(missing)
     if obstacle := plan.obstacle(control.observe(), wanted.range, address, is_new_host):
         raise _error(obstacle)
+
+
+def _translated_source(listed: Mapping[str, Any]) -> str:
+    """Return the address at which a node has seen this host ask for the agents, if that is not one of this host."""
+    source = str(listed.get("seen_from", ""))
+    return source if plan.is_routable(source) and not this_host.has_address(source) else ""
+
+
+def check_new_node(listed: Mapping[str, Any], address: str) -> None:
+    """Raise SetupError if this host is behind NAT, given a node's list of agents. A voter is hard to take back."""
+    if source := _translated_source(listed):
+        message = f"this host {nat.describe(listed['node'], source, address)}"
+        raise SetupError(message, f"nothing has changed; {nat.REMEDY}")
+
+
+def behind_nat(daemon: LocalDaemon) -> Condition | None:
+    """Return the condition of an edge whose tunnel fails because of NAT. The cluster raises it only later."""
+    if not (daemon.is_edge and daemon.config.containers.overlay):
+        return None
+    listed = daemon.read("agents")
+    source = _translated_source(listed)
+    if not source:
+        return None
+    hosts = msgspec.convert(daemon.read("overlay"), OverlayHosts).hosts
+    peers = [host for host in hosts if host.alive and host.name != daemon.config.id]
+    peers.sort(key=lambda peer: peer.name != listed["node"])
+    with contextlib.suppress(probes.NotPermitted):
+        silent = asyncio.run(_silent(peers[:PROBED_PEERS_MAX]))
+        return nat.condition(listed["node"], source, daemon.address(), {peer.name: peer.address for peer in silent})
+    return None
+
+
+async def _silent(peers: Sequence[OverlayHost]) -> Sequence[OverlayHost]:
+    for _ in range(PROBE_ROUNDS):
+        results = await asyncio.gather(*map(probes.responds, peers))
+        peers = [peer for peer, has_responded in zip(peers, results, strict=True) if not has_responded]
+    return peers
 
 
 def check_bridges(client: Client, name: str, cidr: str) -> None:

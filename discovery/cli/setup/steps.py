@@ -126,6 +126,8 @@ def join(options: Options, token: JoinToken, progress: Progress) -> LocalDaemon:
     if is_edge:
         cluster = nodes.enroll_edge(host.id)
     else:
+        if options.overlay:
+            overlay.check_new_node(nodes.read("agents"), host.address)
         cluster = nodes.enroll_node(host.id, host.raft, host.url)
         preflight.check_raft_ports(cluster.members)
     with _first_setup(options, host, cluster, is_edge, follow=remote.to_follow(token, server, cluster)) as daemon:

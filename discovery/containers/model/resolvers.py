@@ -11,16 +11,21 @@ from collections.abc import Iterable, Iterator, Set
 from typing import Final, Literal
 
 from discovery.conditions import Condition
-from discovery.containers.model.container import Container
+from discovery.containers.model.container import Container, EngineNetwork, Inspected
 from discovery.containers.model.project_names import is_on_network_with_names
 from discovery.containers.model.releases import Feature, Release
 from discovery.naming.private_names import SHORT_NAMES_DOMAIN
 from discovery.syntax import resolv_conf
+from discovery.traffic.reach import is_within
 
-Flaw = Literal["servers", "search", "connected", "port"]
+Flaw = Literal["servers", "search", "connected", "port", "network"]
 CONDITION: Final = "container_dns"
 NAMES_SHOWN_MAX: Final = 5
+OWN_SERVER_REMEDY: Final = (
+    "give each another name server with `dns:` in Compose or --dns, which then knows no service of the cluster"
+)
 _DNS_PORT: Final = 53
+_LAN_DRIVERS: Final = ("macvlan", "ipvlan")  # the kernel passes no packet between these and their parent interface
 _DOCKER_UPSTREAMS: Final = re.compile(r"(?m)^# ExtServers: \[(.*)\]$")  # since Docker 26
 _APPLY: Final = (
     "unless that is intended, run `discovery setup-engine` on that host, and create them again without other DNS "
@@ -35,6 +40,10 @@ _TEXTS: Final[dict[Flaw, tuple[str, str]]] = {
     "connected": (
         "joined a network while running, so Podman sends some of their queries to the host's resolver",
         "run `podman restart NAME` for each",
+    ),
+    "network": (
+        "are on a macvlan, ipvlan or IPv6-only network, so they may not reach its name server",
+        OWN_SERVER_REMEDY,
     ),
     "port": (
         "cannot start, because they publish port 53 where its name server listens",
@@ -54,6 +63,32 @@ def keeps_network_resolver(container: Container, release: Release) -> bool:
     """Return whether a container would lose the names of its network by using the daemon, and thus rightly does not."""
     must_choose = is_on_network_with_names(container) and not release.supports(Feature.DNS_SETTING)
     return must_choose and not container.name_servers
+
+
+def unreachable_kind(network: EngineNetwork, release: Release) -> str:
+    """Return why the containers of a network may not reach their host's name server, or an empty string."""
+    if network.is_internal:  # they resolve no outside name anyway
+        return ""
+    if network.driver in _LAN_DRIVERS:
+        return network.driver
+    is_ipv6_only = bool(network.subnets) and all(":" in subnet for subnet in network.subnets)
+    # Docker forwards queries from the container's namespace, and Podman from the host's.
+    return "IPv6 only" if is_ipv6_only and release.product == "Docker" else ""
+
+
+def is_cut_off(inspected: Inspected, release: Release, host_address: str) -> bool:
+    """Return whether a container's networks may keep it from reaching a name server at its host's address."""
+    usable = []
+    for attached in inspected.container.networks:
+        network = inspected.network(attached.name)
+        if network is not None and network.is_internal:
+            continue
+        kind = unreachable_kind(network, release) if network else ""
+        has_route_to_host = attached.subnet is not None and is_within(host_address, (str(attached.subnet),))
+        if kind in _LAN_DRIVERS and has_route_to_host and release.product == "Docker":
+            return True  # that route wins over the default route of a bridge
+        usable.append(not kind)
+    return bool(usable) and not any(usable)
 
 
 def flaw_of_options(container: Container, release: Release, own: Set[str]) -> Flaw | None:

@@ -1,4 +1,4 @@
-"""Find the containers of one engine whose options keep them from resolving names through the daemon, labeled or not."""
+"""Find the containers of one engine whose options or networks keep them from resolving names through the daemon."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from discovery.config.addresses import WILDCARDS, is_loopback, listen_address
 from discovery.config.upstreams import DNS_PORT
 from discovery.containers.model import resolvers
+from discovery.containers.model.container import Inspected
 from discovery.containers.tracker.engine import EngineUnavailable, Event
 from discovery.containers.tracker.inventory import Inventory, Reader
 from discovery.containers.tracker.tasks import TrackerTasks
@@ -75,7 +76,11 @@ class ResolverWatcher(Reader):
         for container in self._inventory.containers.values():
             if not resolvers.needs_names(container) or resolvers.keeps_network_resolver(container, release):
                 continue
-            if container.has_started_before(self._connected_at.get(container.id, 0.0)):
+            inspected = Inspected(container, self._inventory.networks, self._inventory.is_podman)
+            if resolvers.is_cut_off(inspected, release, self._host_address):
+                if not container.name_servers or container.name_servers[0] in own:  # another server is the remedy
+                    yield container.name, "network"
+            elif container.has_started_before(self._connected_at.get(container.id, 0.0)):
                 yield container.name, "connected"
             elif flaw := resolvers.flaw_of_options(container, release, own):
                 yield container.name, flaw

@@ -153,7 +153,7 @@ def _from_hosts(
 
 
 def _container_queries(engines: Sequence[str]) -> Iterator[Traffic]:
-    """Yield the queries to this host, and those that it forwards to a second name server."""
+    """Yield the queries to this host, and those that it forwards to another while its daemon is stopped."""
     for engine in engines:
         for bridge, usual in BRIDGES[engine].items():
             for is_routed in (False, True):

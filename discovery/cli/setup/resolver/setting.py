@@ -11,7 +11,7 @@ from typing import Final
 from discovery.cli.common import output
 from discovery.cli.common.progress import polls
 from discovery.cli.setup import programs
-from discovery.cli.setup.engine_setting import NameServers, choose_servers
+from discovery.cli.setup.engine_setting import choose_servers
 from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.layout import PUBLIC, Layout, delete, keep_copy, write, write_setting
 from discovery.cli.setup.local import LocalDaemon
@@ -33,13 +33,15 @@ Undo = list[Callable[[], object]]
 """The steps that take back what a command has done so far, in the order of the changes."""
 
 
-def _servers_of(config: Config, servers: NameServers, *, may_replace: bool = False) -> Sequence[str]:
+def _servers_of(config: Config, servers: Sequence[str], *, may_replace: bool = False) -> Sequence[str]:
     """Return the name servers for the host of a daemon: those of its containers, or else the daemon on loopback."""
-    chosen = servers.best if may_replace else servers.keeping(list(survey.read_setting().servers))
-    return chosen or [dialable(config.dns.listen[-1])]
+    if not servers:
+        return [dialable(config.dns.listen[-1])]
+    current = () if may_replace else survey.read_setting().servers
+    return current if current[:1] == (servers[0],) else servers  # further ones may follow
 
 
-def instructions(layout: Layout, config: Config, servers: NameServers) -> str:
+def instructions(layout: Layout, config: Config, servers: Sequence[str]) -> str:
     """Return the command for this host, or a pointer to the manual if it would refuse. Return nothing once it ran."""
     try:
         resolver = survey.read()
@@ -65,7 +67,7 @@ def advice() -> Iterator[Condition]:
 def apply_for(daemon: LocalDaemon, *, may_replace: bool) -> list[str]:
     """Call :func:`apply` with the name servers and the zone of this host's running daemon."""
     config = daemon.config
-    servers = choose_servers(daemon) if config.containers.engines else NameServers()
+    servers = choose_servers(daemon) if config.containers.engines else []
     return apply(_servers_of(config, servers, may_replace=may_replace), config.zone, may_replace=may_replace)
 
 

@@ -222,7 +222,7 @@ async def test_overlay_that_is_added_later_asks_for_dockers_mark(layout, engine)
 
     async def printed():
         daemon = SimpleNamespace(layout=layout, config=load(layout.config, {}, {}))
-        return "".join(await asyncio.to_thread(engine_setting.instructions, daemon, engine_setting.NameServers()))
+        return "".join(await asyncio.to_thread(engine_setting.instructions, daemon, []))
 
     assert await printed() == ""
 

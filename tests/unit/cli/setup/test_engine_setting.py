@@ -11,17 +11,19 @@ from types import SimpleNamespace
 import pytest
 
 from discovery.cli.setup import engine_setting, engine_survey, name_servers, programs
-from discovery.cli.setup.engine_setting import NameServers
 from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.layout import default_layout
 from discovery.config.schema import Config, Containers
+from discovery.containers.model.container import EngineNetwork
 from discovery.containers.model.releases import Release
+from discovery.system import host as this_host
 from discovery.system.user_files import InvalidFile
 
 OWN = "10.0.0.2"
 OTHER = "10.0.0.1"
 SEARCH = ["dns.discovery", "svc.cluster.local"]
-SETTING = {"dns": [OWN, OTHER], "dns-search": SEARCH}
+OPTIONS = ["timeout:15", "attempts:4"]
+SETTING = {"dns": [OWN], "dns-search": SEARCH, "dns-opts": OPTIONS}
 PODMAN = Release("Podman", "5.4.2")
 
 
@@ -33,7 +35,9 @@ class Host:
         self.file.parent.mkdir()
         self.podman_file = folder / "containers.conf.d/discovery.conf"
         self.release = Release("Docker", "28.5.0")
-        self.servers = NameServers([OWN, OTHER], [OTHER])
+        self.resolv_conf = folder / "resolv.conf"
+        self.servers = [OWN]
+        self.networks = {"bridge": EngineNetwork("bridge", subnets=("172.17.0.0/16",)), "host": EngineNetwork("host")}
         self.running = []
         self.restarts = 0
         self.fails = ""
@@ -68,7 +72,10 @@ def host(tmp_path, monkeypatch):
     monkeypatch.setattr(name_servers, "DOCKER_PID_FILE", tmp_path / "docker.pid")
     monkeypatch.setattr(engine_setting, "DOCKER_SOCKET", tmp_path / "docker.sock")
     monkeypatch.setattr(engine_setting, "choose_servers", lambda daemon: host.servers)
+    monkeypatch.setattr(this_host, "RESOLVER_FILE", host.resolv_conf)
+    monkeypatch.setattr(name_servers, "RESOLVED_FILE", tmp_path / "resolved.conf")
     monkeypatch.setattr(programs, "run", host.run)
+    monkeypatch.setattr(engine_survey, "networks", lambda url: host.networks)
     monkeypatch.setattr(engine_survey, "identify", lambda url: host.release)
     monkeypatch.setattr(engine_survey, "running", lambda url: [SimpleNamespace(name=name) for name in host.running])
     return host
@@ -132,15 +139,129 @@ def test_own_search_domains_may_follow(host):
     assert host.keys()["dns-search"] == [*SEARCH, "corp.test"]
 
 
-def test_new_node_is_offered_as_second_server_and_costs_no_restart(host):
-    host.servers = NameServers([OWN])
-    host.configure()
-    host.servers = NameServers([OWN, OTHER], [OTHER])
+def test_second_name_server_stays_until_it_is_replaced(host):
+    host.file.write_text(json.dumps({"dns": [OWN, OTHER], "dns-search": SEARCH}))
 
-    assert f"To add {OTHER}" in host.configure()
-    assert host.restarts == 1
+    assert "`discovery setup-engine --replace`" in host.printed()
+    assert "`discovery setup-engine --replace`" in host.configure()
+    assert host.restarts == 0
+
     host.configure(replace=True)
     assert host.keys() == SETTING
+    assert host.printed() == ""
+
+
+@pytest.mark.parametrize(
+    ("search", "kept"),
+    [
+        ("corp.test Lab.Corp.Test.", ["corp.test", "lab.corp.test"]),
+        ("default.svc.cluster.local svc.cluster.local corp.test dns.discovery corp.test", ["corp.test"]),
+        (".", []),
+    ],
+    ids=["plain", "after setup-resolver", "none"],
+)
+def test_search_domains_of_the_host_follow_ours(host, search, kept):
+    host.resolv_conf.write_text(f"nameserver 192.0.2.1\nsearch {search}\n")
+    assert json.dumps([*SEARCH, *kept]) in host.printed()
+    host.configure()
+    assert host.keys()["dns-search"] == [*SEARCH, *kept]
+
+
+def test_podman_keeps_the_search_domains_behind_a_static_stub(host):
+    host.release = PODMAN
+    host.resolv_conf.write_text("nameserver 127.0.0.53\nsearch .\n")
+    name_servers.RESOLVED_FILE.write_text("nameserver 192.0.2.1\nsearch corp.test\n")
+    host.configure()
+    searches = tomllib.loads(host.podman_file.read_text())["containers"]["dns_searches"]
+    assert searches == ["dns.podman", *SEARCH, "corp.test"]
+
+
+def test_new_search_domain_of_the_host_costs_no_restart_until_it_is_requested(host):
+    host.configure()
+    host.resolv_conf.write_text("search corp.test\n")
+
+    assert "--replace" in host.configure()
+    assert host.restarts == 1
+    host.configure(replace=True)
+    assert host.keys()["dns-search"] == [*SEARCH, "corp.test"]
+
+
+def test_replacement_keeps_the_engines_own_domains_and_options(host):
+    host.resolv_conf.write_text("search unused.test\n")
+    host.file.write_text(json.dumps({"dns-search": ["corp.test"], "dns-opts": ["timeout:1", "use-vc"]}))
+    host.configure(replace=True)
+    assert host.keys() == {"dns": [OWN], "dns-search": [*SEARCH, "corp.test"], "dns-opts": [*OPTIONS, "use-vc"]}
+
+
+@pytest.mark.parametrize(
+    ("line", "loss"),
+    [
+        ("search a_b.test corp.test", "search domains a_b.test"),
+        (f"search corp.test {'.'.join(['a' * 55] * 4)}", "search domains aaa"),
+        ("search corp.test\noptions ndots:3", "ndots:3"),
+    ],
+    ids=["invalid", "too long for musl", "ndots"],
+)
+def test_what_containers_cannot_keep_is_listed_before_the_change(host, capsys, line, loss):
+    host.resolv_conf.write_text(line)
+    with pytest.raises(SetupError, match="without confirmation"):
+        host.configure()
+    assert loss in capsys.readouterr().err
+    host.configure(yes=True)
+    assert host.keys()["dns-search"] == [*SEARCH, "corp.test"]
+
+
+@pytest.mark.parametrize(
+    ("release", "network", "kind"),
+    [
+        (None, EngineNetwork("macvlan", subnets=("10.0.0.0/24",)), "macvlan"),
+        (None, EngineNetwork("ipvlan", subnets=("10.0.0.0/24",)), "ipvlan"),
+        (None, EngineNetwork("bridge", subnets=("fd00::/64",)), "IPv6 only"),
+        (PODMAN, EngineNetwork("macvlan"), "macvlan"),
+    ],
+)
+def test_network_that_would_lose_dns_is_listed_before_the_change(host, capsys, release, network, kind):
+    host.release = release or host.release
+    host.networks["lan"] = network
+
+    with pytest.raises(SetupError, match="without confirmation"):
+        host.configure()
+
+    listed = capsys.readouterr().err
+    assert f"lan ({kind})" in listed
+    assert "`dns:`" in listed
+    assert host.files() == {}
+    assert not host.podman_file.exists()
+    host.configure(yes=True)
+    assert f"lan ({kind})" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("release", "network"),
+    [
+        (None, EngineNetwork("bridge", subnets=("fd00::/64", "172.18.0.0/16"))),
+        (None, EngineNetwork("macvlan", is_internal=True)),
+        (PODMAN, EngineNetwork("bridge", subnets=("fd00::/64",))),
+    ],
+    ids=["dual stack", "internal", "Podman forwards from the host"],
+)
+def test_network_that_loses_nothing_needs_no_confirmation(host, release, network):
+    host.release = release or host.release
+    host.networks["lan"] = network
+    assert host.configure().startswith("changed")
+
+
+def test_snap_is_told_no_path_and_no_unit(host):
+    name_servers.DOCKER_PID_FILE.unlink()
+    host.release = Release("Docker", "29.1.0", "nftables")
+    with pytest.raises(SetupError) as raised:
+        host.configure()
+
+    for text in (host.printed(), str(raised.value)):
+        assert f'"dns": ["{OWN}"]' in text
+        assert str(host.file.parent.parent) not in text
+        assert "systemctl" not in text
+    assert list(name_servers.advice(name_servers.engine_of(host.release, host.daemon.config), OWN)) == []
 
 
 @pytest.mark.parametrize(
@@ -199,7 +320,11 @@ def test_podman_keeps_its_other_lines_and_its_containers(host):
 
     text = host.podman_file.read_text()
     assert text.startswith("# mine\n[engine]\nremote = false\n")
-    assert tomllib.loads(text)["containers"] == {"dns_servers": [OWN, OTHER], "dns_searches": ["dns.podman", *SEARCH]}
+    assert tomllib.loads(text)["containers"] == {
+        "dns_servers": [OWN],
+        "dns_searches": ["dns.podman", *SEARCH],
+        "dns_options": OPTIONS,
+    }
     assert host.configure() == "Podman already has the setting"
 
 

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import json
 import subprocess
 import textwrap
 
 import pytest
 
-from discovery import __version__
 from discovery.cli.setup import name_servers
 from discovery.cli.setup.name_servers import Docker, Podman
 from discovery.containers.model.releases import Release
@@ -29,6 +27,7 @@ def files(tmp_path, monkeypatch):
     monkeypatch.setattr(name_servers, "DOCKER_FILE", files["Docker"])
     monkeypatch.setattr(name_servers, "PODMAN_FILE", files["Podman"])
     monkeypatch.setattr(name_servers, "DOCKER_PID_FILE", tmp_path / "docker.pid")
+    name_servers.DOCKER_PID_FILE.touch()
     return files
 
 
@@ -45,7 +44,7 @@ def test_advice_ends_with_the_printed_setting(files, engine):
     assert f"does not have {OWN}" in advice(engine)
     files[engine.name].write_text(printed(engine, "10.0.0.9"))
     assert f"does not have {OWN}" in advice(engine)
-    files[engine.name].write_text(printed(engine, OWN, "10.0.0.1"))
+    files[engine.name].write_text(printed(engine, OWN))
     assert advice(engine) == ""
 
 
@@ -76,27 +75,13 @@ def test_invalid_file_is_left_to_its_engine(files, engine):
     assert advice(engine) == ""
 
 
-def test_only_a_lone_name_server_gets_a_longer_timeout():
-    assert "timeout:15" in json.loads(printed(DOCKER, OWN))["dns-opts"]
-    assert "dns-opts" not in json.loads(printed(DOCKER, OWN, "10.0.0.1"))
-
-
-@pytest.mark.parametrize(
-    ("difference", "second"),
-    [
-        ({}, "127.0.0.1"),
-        ({"id.server": ["other"]}, ""),
-        ({"version.server": ["discovery 0.9.0"]}, ""),
-        ({"localhost": []}, ""),
-    ],
-)
-def test_second_name_server_must_answer_alike(monkeypatch, difference, second):
-    answers = {"id.server": ["n1"], "version.server": [f"discovery {__version__}"], "localhost": ["127.0.0.1"]}
-    answers |= difference
-    monkeypatch.setattr(name_servers, "ask", lambda server, name, *_: answers[name])
-    if difference:
-        monkeypatch.setattr(name_servers, "SEARCH_S", 0.1)
-    assert name_servers.find_second("n2", {"n1": "127.0.0.1"}) == second
+@pytest.mark.parametrize("engine", [DOCKER, PODMAN])
+def test_second_name_server_gets_the_advice_to_replace_it(files, engine):
+    files[engine.name].write_text(printed(engine, OWN, "10.0.0.1"))
+    [condition] = name_servers.advice(engine, OWN)
+    assert condition.kind == "advice"
+    assert "10.0.0.1" in condition.what
+    assert "`discovery setup-engine --replace`" in condition.remedy
 
 
 @pytest.mark.parametrize("engine", [DOCKER, PODMAN])
@@ -107,12 +92,13 @@ def test_search_domain_that_disguises_short_names_gets_advice(files, engine):
 
 @pytest.mark.parametrize("engine", [OLD_PODMAN, CNI_PODMAN])
 def test_podman_that_would_lose_a_networks_names_gets_the_options_of_one_container(files, engine):
-    text = engine.setting([OWN, "10.0.0.1"], "cluster.local")
+    text = engine.setting([OWN], "cluster.local", ["corp.test"])
 
     assert "dns_servers" not in text
     assert text.startswith(f"{engine.release} has no setting")
     assert "needs Podman 4.4 or newer with netavark" in text
-    assert text.endswith(f"  --dns={OWN} --dns=10.0.0.1 --dns-search=dns.discovery --dns-search=svc.cluster.local")
+    assert f"  --dns={OWN} --dns-search=dns.discovery --dns-search=svc.cluster.local --dns-search=corp.test" in text
+    assert text.endswith(" --dns-opt=timeout:15 --dns-opt=attempts:4")
     assert advice(engine) == ""
 
 

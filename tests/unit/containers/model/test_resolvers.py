@@ -3,7 +3,7 @@
 import pytest
 
 from discovery.containers.model import resolvers
-from discovery.containers.model.container import parse_inspection
+from discovery.containers.model.container import EngineNetwork, Inspected, parse_inspection
 from discovery.containers.model.releases import Release
 
 OWN = "10.0.0.1"
@@ -74,3 +74,38 @@ def test_published_port_conflicts_with_the_name_server(address, port, conflicts)
     bindings = {"53/udp": [{"HostIp": address, "HostPort": port}]}
     container = parse_inspection("engine", {"Id": "a", "HostConfig": {"PortBindings": bindings}})
     assert resolvers.wants_dns_port(container, {OWN}) == conflicts
+
+
+NETWORKS = {
+    "bridge": (EngineNetwork("bridge", subnets=("172.17.0.0/16",)), "172.17.0.2"),
+    "lan": (EngineNetwork("macvlan", subnets=("10.0.0.0/24",)), "10.0.0.7"),
+    "other-lan": (EngineNetwork("ipvlan", subnets=("10.1.0.0/24",)), "10.1.0.7"),
+    "six": (EngineNetwork("bridge", subnets=("fd00::/64",)), ""),
+    "closed": (EngineNetwork("bridge", is_internal=True, subnets=("172.18.0.0/16",)), "172.18.0.2"),
+    "unlisted": (None, "172.19.0.2"),
+}
+
+
+@pytest.mark.parametrize(
+    ("product", "names", "expected"),
+    [
+        ("Docker", "bridge", False),
+        ("Docker", "lan", True),
+        ("Docker", "other-lan", True),
+        ("Docker", "six", True),
+        ("Docker", "six bridge", False),
+        ("Docker", "other-lan bridge", False),
+        ("Docker", "lan bridge", True),
+        ("Docker", "other-lan closed", True),
+        ("Docker", "closed", False),
+        ("Docker", "unlisted", False),
+        ("Podman", "lan", True),
+        ("Podman", "lan bridge", False),
+        ("Podman", "six", False),
+    ],
+)
+def test_networks_that_cut_a_container_off_from_its_host(product, names, expected):
+    attached = {name: {"IPAddress": NETWORKS[name][1], "IPPrefixLen": 24} for name in names.split()}
+    container = parse_inspection("engine", {"Id": "a", "NetworkSettings": {"Networks": attached}})
+    inspected = Inspected(container, {name: network for name, (network, _) in NETWORKS.items() if network})
+    assert resolvers.is_cut_off(inspected, Release(product), OWN) is expected
