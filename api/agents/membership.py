@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any, Final, Literal, cast
 
 import msgspec
-from aiohttp import web
+from aiohttp import hdrs, web
 
 from discovery import limits
 from discovery.access import trust
@@ -37,7 +37,7 @@ from discovery.reserved_keys.agents import (
 )
 from discovery.reserved_keys.consul_records import NodeRecord
 from discovery.store import Store
-from discovery.traffic import placement
+from discovery.traffic import nat, placement
 from discovery.traffic.hosts import HostNetwork, SubnetRoute
 from discovery.traffic.projects import CallerGroup, ContainerService, GroupAddress
 from discovery.validation import address_rules, instance_rules
@@ -89,10 +89,14 @@ class Agents(msgspec.Struct):
 
     Args:
         unregistered_edges: always empty.
+        node: the name of the agent that has responded.
+        seen_from: the address from which it has got the request; empty if a load balancer may have replaced it.
     """
 
     agents: list[AgentView]
     unregistered_edges: list[str]
+    node: str
+    seen_from: str
 
 
 def _name(call: Call) -> str:
@@ -108,7 +112,15 @@ async def list_all(call: Call) -> web.StreamResponse:
     agents = agent_membership.all_agents(call.store) if readable else ()
     members = [node for member in registry.status().members if (node := agent_membership.find(call.store, member.id))]
     views = [_view(call, agent, lags.get(agent.name, Lag()), members) async for agent in in_slices(agents)]
-    return call.read_response(Agents(views, unregistered_edges=[]), revision, revision)
+    return call.read_response(Agents(views, [], call.app.agent.name, _seen_from(call)), revision, revision)
+
+
+def _seen_from(call: Call) -> str:
+    """Return the source address of a request from another host, unless a balancer or a proxy may have replaced it."""
+    local = call.request.get_extra_info("sockname")
+    is_direct = isinstance(local, tuple) and call.request.headers.get(hdrs.HOST) == f"{local[0]}:{local[1]}"
+    source = call.request.remote or ""
+    return source if is_direct and not source.startswith("127.") else ""
 
 
 def _view(call: Call, agent: NodeRecord, lag: Lag, members: list[NodeRecord]) -> AgentView:
@@ -212,11 +224,24 @@ async def heartbeat(call: Call) -> web.StreamResponse:
     if not await contacts.renew(agent_membership.lease_of(call.store, name, fields["registration"])):
         raise NotFound(f"the lease of agent {name} has expired: register it again")
     if "revision" in fields:
-        contacts.report(name, fields["revision"], fields.get("conditions", ()))
+        contacts.report(name, fields["revision"], _with_nat(call, name, fields.get("conditions", ())))
     headers = ALREADY_VISIBLE | contacts.wall_clock.exchange(name, call.request.headers)
     if digest := call.app.ca_digest():
         headers[trust.HEADER] = digest
     return call.responses.json(call.request, 204, None, headers)
+
+
+def _with_nat(call: Call, name: str, raised: tuple[Condition, ...]) -> tuple[Condition, ...]:
+    """Return an edge's conditions, and first that of NAT if it has that. The edge itself cannot see it."""
+    if call.forwarded is not None or not any(each.what.startswith(nat.SILENT_TUNNEL) for each in raised):
+        return raised
+    edge = agent_membership.find(call.store, name)
+    source = _seen_from(call)
+    if edge is None or edge.network is None or not nat.is_translated(source, edge.address, edge.network):
+        return raised
+    peers = filter(None, (agent_membership.find(call.store, peer) for peer in edge.network.silent_peers))
+    cause = nat.condition(call.app.agent.name, source, edge.address, {peer.name: peer.address for peer in peers})
+    return (cause, *raised) if cause else raised
 
 
 async def remove(call: Call) -> web.StreamResponse:
@@ -332,7 +357,6 @@ _NETWORK: Final = Body(
             list_of(_GROUP_ADDRESS.kind_of(GroupAddress), limits.OVERLAY_CONTAINERS_MAX),
             "The source addresses of its projects' calls",
         ),
-        "block": Field(Kind(_subnet, TEXT.schema), "Its block of the overlay, if it answers DNS in the tunnel"),
     }
 )
 AGENT: Final = Body(

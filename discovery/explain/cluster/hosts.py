@@ -11,19 +11,33 @@ from discovery.explain import obstacles
 from discovery.explain.cluster.facts import ClusterFacts, Finding, conditions_in
 from discovery.explain.cluster.quorum import LAG_ENTRIES_MAX, is_refused
 from discovery.text import brief
+from discovery.traffic import nat
 from discovery.traffic.name_servers import NameServer
+
+
+def _behind_nat(facts: ClusterFacts) -> set[str]:
+    """Return the hosts that are known to be behind NAT. No firewall is to blame if they cannot be reached."""
+    return {agent["name"] for agent in facts.agents if any(each.name == nat.CONDITION for each in conditions_in(agent))}
+
+
+def _silent_through_nat(facts: ClusterFacts) -> set[str]:
+    """Return the hosts whose tunnels fail only because they or their peers are behind NAT."""
+    hosts = _behind_nat(facts)
+    silent = {agent["name"]: set((agent.get("network") or {}).get("silent_peers", ())) for agent in facts.agents}
+    return hosts | {name for name, peers in silent.items() if peers and peers <= hosts}
 
 
 def check_name_servers(facts: ClusterFacts) -> Iterator[Finding]:
     """Report the name servers that did not answer. On the way to another host, a firewall may be intended."""
     held = {agent["name"] for agent in facts.agents if agent.get("in_maintenance")}  # may just have been stopped
+    behind_nat = _behind_nat(facts)
     by_reason: dict[str, list[NameServer]] = {}
     for server, reason in facts.dns_failures.items():
         if server.is_local:
             what = f"does not answer DNS queries at {server.address}: {reason}"
             remedy = f"check that its daemon runs, its log, and this host's firewall rules for UDP port {server.port}"
             yield Finding("advice" if server.host in held else "problem", server.host, what, remedy)
-        else:
+        elif server.host not in behind_nat:
             by_reason.setdefault(reason, []).append(server)
     for reason, servers in by_reason.items():
         names = brief(f"{server.host} ({server.address})" for server in servers)
@@ -44,8 +58,11 @@ def check_conditions(facts: ClusterFacts) -> Iterator[Finding]:
             known = [condition for condition in known if condition.name == "duplicate_id"]
         by_host[node.id] = known + node.conditions
     is_silence_explained = bool(facts.empty_members) and not facts.has_leader  # the lost hosts are the silent ones
+    silent_through_nat = _silent_through_nat(facts)
     for host, raised in by_host.items():
         for condition in raised:
+            if host in silent_through_nat and condition.what.startswith(nat.SILENT_TUNNEL):
+                continue
             if condition.name in conditions.OF_CLUSTER:
                 yield Finding.of("", condition)
             elif not (condition.name == "silent_hosts" and is_silence_explained):

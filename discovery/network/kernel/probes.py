@@ -23,6 +23,7 @@ from discovery.network.model.plan import MTU, PORT, TCP_IP_BYTES, VXLAN_BYTES, g
 from discovery.reserved_keys.overlay_blocks import OverlayHost
 from discovery.system.tasks import wait_for_event
 from discovery.text import brief
+from discovery.traffic import nat
 
 logger: Final = logging.getLogger(__name__)
 
@@ -209,11 +210,12 @@ class Probes:
         if not silent:
             return
         names = brief((peer.name for peer in silent), NAMES_MAX)
-        what = f"gets no response through the overlay's tunnel from {names}"
+        what = f"{nat.SILENT_TUNNEL} from {names}"
         # A block in one direction fails the probes of both hosts, so the firewall of either may be the cause.
         remedy = (
             f"allow UDP port {PORT} between the hosts in both directions, and check that each runs the overlay. "
             "On each, `discovery status` as root prints the commands for its firewall. "
-            "Repeat any `discovery overlay remove` that has failed"
+            "Repeat any `discovery overlay remove` that has failed. "
+            "Hosts that have no route to each other, or only one through NAT, need docs/deploy/private-network.md"
         )
         yield Condition("overlay_tunnel", what, remedy)

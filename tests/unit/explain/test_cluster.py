@@ -13,6 +13,7 @@ from discovery.explain.cluster.diagnosis import diagnose, summarize
 from discovery.explain.cluster.facts import ClusterFacts, Finding, NodeReport
 from discovery.explain.cluster.quorum import RECOVER_REMEDY, REMEDIES
 from discovery.registry import lost_data
+from discovery.traffic import nat
 from discovery.traffic.name_servers import NameServer
 
 NOW = 1_800_000_000.0
@@ -537,3 +538,20 @@ def test_member_below_the_floor_gets_no_advice_for_a_rolling_upgrade():
     findings = diagnose(facts_with(member("n2", level=14, version="0.10.0"), cluster={"level": 14}))
 
     assert [finding.remedy for finding in findings] == [feature_levels.REMEDY]
+
+
+@pytest.mark.parametrize(("silent_peers", "blames_firewall"), [(["e1"], False), (["e1", "e3"], True)])
+def test_host_behind_nat_replaces_the_findings_that_blame_a_firewall(silent_peers, blames_firewall) -> None:
+    silent = conditions.Condition("overlay_tunnel", f"{nat.SILENT_TUNNEL} from a peer", "open the firewall")
+    cause = nat.condition("n1", "10.0.0.9", "192.168.1.2", {"e2": "10.0.0.2"})
+
+    def edge(name: str, peers: list[str], *raised: Any) -> dict[str, Any]:
+        fields = {"role": "edge", "status": "alive", "lag_revisions": 0, "version": "1", "address": "", "locality": ""}
+        return {"name": name, "network": {"silent_peers": peers}, "conditions": msgspec.to_builtins(raised), **fields}
+
+    agents = [edge("e1", ["e2"], cause, silent), edge("e2", silent_peers, silent)]
+    findings = diagnose(msgspec.structs.replace(facts_with(), agents=agents))
+
+    assert Finding.of("e1", cause) in findings
+    assert Finding.of("e1", silent) not in findings
+    assert (Finding.of("e2", silent) in findings) is blames_firewall

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from aiohttp import web
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -20,6 +21,7 @@ from discovery.registry.name_claims import NameClaims
 from discovery.reserved_keys.agents import AgentInfo, liveness_key
 from discovery.reserved_keys.consul_records import NodeRecord
 from discovery.security import tokens
+from discovery.traffic import nat
 from harness.scale import scaled
 
 pytestmark = pytest.mark.usefixtures("agent_scope")
@@ -34,6 +36,7 @@ class Contacts:
         self.claims = NameClaims(float)
         self.renewed: list[int] = []
         self.revisions: dict[str, int] = {}
+        self.conditions: dict[str, Any] = {}
         self.wall_clock = SimpleNamespace(exchange=lambda edge, headers: {})
 
     async def renew(self, lease: int) -> bool:
@@ -42,6 +45,7 @@ class Contacts:
 
     def report(self, name: str, revision: int, conditions: Any) -> None:
         self.revisions[name] = revision
+        self.conditions[name] = conditions
 
     async def lags(self) -> dict[str, Lag]:
         return {name: Lag(revision, 5) for name, revision in self.revisions.items()}
@@ -140,6 +144,26 @@ async def test_repeated_registration_and_heartbeats_write_nothing(client: Any, r
             "network": None,
         }
     ]
+
+
+@pytest.mark.parametrize(
+    ("source", "headers", "is_behind_nat"),
+    [("10.9.0.1", {}, True), ("10.5.0.4", {}, False), ("10.9.0.1", {"Host": "localhost:9000"}, False)],
+    ids=["gateway", "second interface", "load balancer"],
+)
+async def test_silent_tunnel_of_an_edge_is_put_down_to_nat_only_on_evidence(
+    client: Any, registry: Any, leader: Leader, monkeypatch: Any, source: str, headers: Any, is_behind_nat: bool
+) -> None:
+    await put_agent(client, "peer", address="10.1.0.1", id=SECOND)
+    registered = await put_agent(client, network={"addresses": ["10.0.0.4", "10.5.0.4"], "silent_peers": ["peer"]})
+    silent = {"name": "overlay_tunnel", "what": f"{nat.SILENT_TUNNEL} from peer", "remedy": "open the firewall"}
+    body = {"registration": registered.json["registration"], "revision": 1, "conditions": [silent]}
+    monkeypatch.setattr(web.BaseRequest, "remote", source)
+
+    response = await client.request("PUT", "/api/v1/agents/h4/heartbeat", body, headers=headers)
+
+    assert response.status == 204
+    assert (registry.agents.conditions["h4"][0].name == nat.CONDITION) is is_behind_nat
 
 
 async def test_heartbeat_gets_404_after_expiry_or_replacement(client: Any, leader: Leader) -> None:
