@@ -48,10 +48,11 @@ def source(facts: Facts, host: Host, identity: object, view: Json, server_host: 
         return in_block(host.name, 255, f"the address of {host.name} itself")
     if not isinstance(identity, CallerGroup):
         return in_block(host.name, 1, f"the address of every container on {host.name} outside the projects")
+    # A host lists the addresses of its groups before those of its replicas.
     known = [each.address for each in host.network.group_addresses if each.group == identity]
     if (own := view["meta"].get(reach.CLUSTER_ADDRESS)) in known:
         return Source(view["id"], server_host, own, "its own cluster address")
-    return Source(view["id"], server_host, next(iter(known), None), "the address of its group, which leads nowhere")
+    return Source(view["id"], server_host, next(iter(known), None), "the address of its group, which takes no calls")
 
 
 def about_dns(host: Host, view: Json) -> Iterator[Finding]:

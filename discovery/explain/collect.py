@@ -23,7 +23,7 @@ from discovery.client.protocol import Unreachable
 from discovery.client.service_state import parse_default_min_healthy
 from discovery.config.addresses import parse_ip
 from discovery.explain import instances, mirrors, policy, projects, syncs, target
-from discovery.explain.facts import Facts, Gap, Host, Lookup
+from discovery.explain.facts import Facts, Gap, Host, Json, Lookup
 from discovery.explain.obstacles import Fleet
 from discovery.explain.target import Target
 from discovery.model import OWN_SERVICE, STATUSES, is_instance_id, is_name
@@ -34,6 +34,7 @@ from discovery.retry import server_list
 from discovery.syntax import inputs, resolv_conf
 from discovery.system import dns_probe, threads, user_files
 from discovery.traffic import reach
+from discovery.traffic.container_names import ContainerNames
 from discovery.traffic.hosts import Host as ClusterHost
 from discovery.traffic.projects import PROJECT
 from discovery.traffic.selection import Position
@@ -76,6 +77,7 @@ class Collector:
         self._client_ip = client_ip
         self._facts = Facts(Target("other", ""), target.DEFAULT_ZONE, position=position)
         self._status = 0
+        self._full_names: list[str] = []  # together, they give the answer for ``named_containers``
         self._default_min_healthy_ppm = 0
         self._own_viewpoint: reach.Viewpoint | None = None
 
@@ -117,6 +119,7 @@ class Collector:
             self._identities()
         if facts.service_missing:
             self._service_names(namespaces)
+            self._projects_with_name()
         return facts
 
     def _agents(self) -> None:
@@ -194,16 +197,51 @@ class Collector:
         if is_bare and project:
             facts.is_bare_in_project = True
             found = target.of_service(project, found.service, facts.zone)
-        names = facts.fleet.hosts.container_names(environment).by_project
-        services = names.get(found.namespace.encode(), {}).get(found.service.encode(), set())
-        if services and found.service.encode() not in services:
-            facts.typed_alias = found.service
-            found = target.with_service(found, min(services).decode())
-
         is_exact = facts.cluster_address or facts.typed_service_address
         namespace = found.namespace if is_exact else self._namespace_in(environment, found.namespace, found.service)
         facts.environment = "" if namespace == found.namespace else environment
-        facts.target = replace(found, namespace=namespace)
+        facts.target = found
+        if not is_exact:
+            self._follow_alias(facts.fleet.hosts.container_names(environment), namespace)
+        facts.target = replace(facts.target, namespace=namespace)
+
+    def _follow_alias(self, names: ContainerNames, namespace: str) -> None:
+        """Find the service, or else the containers, that a project means by a name."""
+        facts, found = self._facts, self._facts.target
+        project, name = found.namespace.encode(), found.service.encode()
+        services = sorted(map(bytes.decode, names.services_named(project, name)))
+        is_reported = name in names.by_project.get(project, ())
+        if services in ([], [found.service]) or not (is_reported or facts.is_bare_in_project):
+            return
+        views = self._list(http.path("instances"), "instances", namespace=namespace, limit=INSTANCES_MAX)
+        containers: list[Json] = []
+        for service in services:
+            members = [each for each in views if each["service"] == service]
+            some = names.containers_named(project, service.encode(), name, list(map(instances.spec, members)))
+            if some is None and len(services) == 1:
+                facts.typed_alias, facts.target = found.service, target.with_service(found, service)
+                return
+            if some is None:
+                self._full_names += [each["dns"][0] for each in members if each["status"] == "ready"]
+            else:
+                members = [each for each in members if each["id"] in {spec.id for spec in some}]
+                self._full_names += [each["dns"][1] for each in members]
+            containers += members
+        if containers or is_reported:
+            facts.typed_alias, facts.named_containers = found.service, containers
+            first = min(containers, key=lambda each: each["status"] != "ready", default={"service": services[0]})
+            instance = first["id"] if len(containers) == 1 else ""
+            facts.target = replace(target.with_service(found, first["service"]), instance=instance)
+
+    def _projects_with_name(self) -> None:
+        """Find the projects in which a bare name is an alias, or the ID of a container."""
+        facts, name = self._facts, self._facts.typed_name
+        if name != facts.target.service or facts.is_bare_in_project or not facts.fleet.has_private_projects:
+            return
+        found = {each.namespace for _, each in facts.fleet.project_services() if name in each.aliases}
+        for view in self._list(http.path("instances"), "instances", meta=f"{reach.CONTAINER_ID}={name}"):
+            found.add(view["meta"].get(PROJECT, "").partition(".")[2])
+        facts.projects_with_name = sorted(found - {""})
 
     def _project_of_unregistered_caller(self) -> str:
         """Return the project of a caller that is stopped or apart, or an empty string."""
@@ -331,6 +369,13 @@ class Collector:
     def _resolve(self) -> None:
         facts = self._facts
         if facts.target.kind == "outside":
+            return
+        if facts.named_containers is not None:
+            answers = []
+            for name in list(dict.fromkeys(self._full_names))[: instances.LISTED_MAX]:
+                query = {"name": name, "client": self._client_ip}
+                answers += self._list(http.path("resolve"), "answers", what="the DNS answer", **query)
+            facts.responses["A"] = {"rcode": "NOERROR" if answers else "NXDOMAIN", "answers": answers, "stale": False}
             return
         for kind in facts.target.types:
             query = {"name": facts.target.name, "type": kind, "client": self._client_ip}

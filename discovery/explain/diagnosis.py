@@ -359,6 +359,12 @@ def _about_name(facts: Facts, resolves: bool | None, names: list[str]) -> Iterat
         noun, command = ("node", "catalog/nodes") if target.kind == "node" else ("prepared query", "query")
         remedy = f"{guess}GET /v1/{command} lists them."
         yield Finding("error", f"no_{target.kind}", f"There is no {noun} {target.subject}.", remedy)
+    elif owners := facts.projects_with_name:
+        message = f"{target.service} is a name in the project {brief(owners)}, and only its containers resolve it."
+        yield Finding("error", "bare_name", message, f"To ask for one of them, add: --from SERVICE.{owners[0]}")
+    elif facts.named_containers == []:
+        message = f"No registered container has the name {facts.typed_alias}."
+        yield Finding("error", "no_instance", message, "Start that container.")
     elif facts.service_missing or (facts.service and not facts.service["instances"] and _is_headless(facts)):
         if not facts.is_away:
             yield _no_instances(facts, guess)

@@ -109,6 +109,8 @@ class Facts:
         typed_name: the name as the user typed it, without the port.
         typed_port: the port after the name, or 0.
         typed_alias: what the user typed, if ``target`` is the project's service that has this alias.
+        named_containers: those that have ``typed_alias``, unless it means exactly one service.
+        projects_with_name: those whose containers have a bare name that is no service.
         is_bare_in_project: whether the name lacks a project, and so means that of the caller.
         environment: that of the caller, if it has changed the namespace of ``target``.
     """
@@ -162,6 +164,8 @@ class Facts:
     typed_name: str = ""
     typed_port: int = 0
     typed_alias: str = ""
+    named_containers: list[Json] | None = None
+    projects_with_name: list[str] = field(default_factory=list)
     is_bare_in_project: bool = False
     environment: str = ""
 
@@ -169,7 +173,7 @@ class Facts:
     def may_get_service_address(self) -> bool:
         """Whether the name is of the kind that gets a service address, and the service or the cluster asks for one."""
         target, service = self.target, self.service or {}
-        selects_instances = target.host or target.instance or target.tags or target.port
+        selects_instances = target.host or target.instance or target.tags or target.port or self.named_containers
         is_elsewhere = target.consul_zone or target.in_clusterset or self.other_site
         if target.kind != "service" or selects_instances or is_elsewhere or "address" not in service:
             return False

@@ -14,7 +14,8 @@ from discovery.dns.protocol import name as dns_name
 from discovery.explain import suspects
 from discovery.explain.facts import Facts, Json
 from discovery.explain.target import Target
-from discovery.model import REPLICATED
+from discovery.model import REPLICATED, Mirror, Port
+from discovery.model import Instance as Spec
 from discovery.naming import sites
 from discovery.traffic import health, meta_keys, projects
 from discovery.traffic.reach import CLUSTER_ADDRESS, CLUSTER_PORTS, CONTAINER_ID, Reach
@@ -56,6 +57,21 @@ class InstanceReport:
     checks: list[Json]
     site: str | None
     mirror: Json | None
+
+
+def spec(view: Json) -> Spec:
+    """Convert an instance from the API to what the rules in :mod:`discovery.traffic` read."""
+    return Spec(
+        view["namespace"],
+        view["service"],
+        view["id"],
+        tuple(view["addresses"]),
+        tuple(Port(port["name"], port["port"], port["protocol"]) for port in view["ports"]),
+        hostname=view.get("hostname"),
+        meta=tuple(view["meta"].items()),
+        networks=tuple(view.get("networks") or ()),
+        mirror=Mirror(view["mirror"]["sync"]) if view.get("mirror") else None,
+    )
 
 
 def stored_id(instance: Json) -> str:
@@ -142,21 +158,19 @@ def candidates(facts: Facts) -> list[Json]:
     return [each for each in facts.instances if is_published(facts, each) and mismatch(facts, each) is None]
 
 
-def last_resorts(facts: Facts) -> list[Json]:
-    """Return the instances that get the calls of their own project, because none is published."""
-    if facts.failover_site or any(is_published(facts, each) for each in facts.instances):
+def last_resorts(facts: Facts, among: list[Json]) -> list[Json]:
+    """Return the instances that get the calls of their own project, because none of these is published."""
+    if facts.failover_site or any(is_published(facts, each) for each in among):
         return []
-    return [each for each in facts.instances if is_last_resort(facts, each)]
-
-
-def is_last_resort(facts: Facts, instance: Json) -> bool:
-    """Return whether only its health keeps calls from a container of a project."""
-    has_sole_host = (facts.service or {}).get("active_host") not in (None, REPLICATED)
-    if instance.get("inactive") or instance.get("site") or projects.PROJECT not in instance["meta"]:
-        return False
-    return projects.is_last_resort(
-        instance["status"], instance["priority"], instance["meta"], has_sole_host=has_sole_host
-    )
+    # A caller that names a standby itself wants that container.
+    needs_no_primary = bool(facts.target.instance) or (facts.service or {}).get("active_host") not in (None, REPLICATED)
+    return [
+        each
+        for each in among
+        if projects.PROJECT in each["meta"]
+        and not (each.get("inactive") or each.get("site"))
+        and projects.is_last_resort(each["status"], each["priority"], each["meta"], has_sole_host=needs_no_primary)
+    ]
 
 
 def listed(facts: Facts) -> list[Json]:

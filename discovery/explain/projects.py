@@ -61,7 +61,8 @@ def diagnose(facts: Facts) -> Iterator[Finding]:
     """Yield the findings about the name that need no caller."""
     target = facts.target
     if facts.typed_alias:
-        yield Finding("note", "project_alias", f"{facts.typed_alias} is a name of {target.path} in its project.")
+        owners = brief(each["id"] for each in facts.named_containers or ()) or target.path
+        yield Finding("note", "project_alias", f"In its project, {facts.typed_alias} is a name of {owners}.")
     if facts.environment:
         message = f"In the environment {facts.environment}, this name means {target.path}."
         yield Finding("note", "environment_name", message, "The other commands and the API need that namespace.")
@@ -131,12 +132,12 @@ def diagnose_call(facts: Facts, resolves: bool | None) -> tuple[CallReport, list
         findings.append(Finding("warning", "unknown_caller", message, remedy))
 
     severities = {finding.severity for finding in findings}
-    may_call = resolves
+    may_call = True if facts.cluster_address else resolves  # an address needs no record
     if findings and all(finding.code == "local_container" for finding in findings):  # DNS has no say
         may_call = True
     elif "error" in severities or not callees:
         may_call = False
-    elif resolves and "warning" in severities:
+    elif may_call and "warning" in severities:
         may_call = None
     sources = [] if may_call is False else _sources(facts, callers, callees)
     return CallReport(facts.caller, facts.typed_port or None, may_call, sources), findings
@@ -150,8 +151,16 @@ def _sources(facts: Facts, callers: list[_Caller], callees: list[Json]) -> list[
 
 def _callees(facts: Facts) -> list[Json]:
     """Return the instances to which the name leads, at least for the containers of their own project."""
-    usable = instances.candidates(facts) or instances.last_resorts(facts)
-    return [each for each in usable if instances.is_named(facts, each)]
+    named = [
+        each for each in _containers(facts) if instances.is_named(facts, each) and not instances.mismatch(facts, each)
+    ]
+    if facts.cluster_address:
+        return [each for each in named if not each.get("inactive")]
+    return [each for each in named if instances.is_published(facts, each)] or instances.last_resorts(facts, named)
+
+
+def _containers(facts: Facts) -> list[Json]:
+    return facts.instances if facts.named_containers is None else facts.named_containers
 
 
 def _is_own(caller: _Caller, callee: Json) -> bool:
@@ -201,7 +210,7 @@ def _judge_all(facts: Facts, caller: _Caller, callees: list[Json]) -> Iterator[F
     agents = facts.fleet.hosts.viewpoint(caller.host).agents
     if finding := _about_neighbor(facts, caller):
         yield finding
-        yield from arrival.about_port(facts, [each for each in facts.instances if each.get("host") in agents])
+        yield from arrival.about_port(facts, [each for each in _containers(facts) if each.get("host") in agents])
         return
     if not (facts.cluster_address or facts.typed_service_address):
         yield from arrival.about_dns(caller.host, caller.view)
@@ -241,7 +250,12 @@ def _about_neighbor(facts: Facts, caller: _Caller) -> Finding | None:
     is_own_project = namespace_in(host.network.environment, group.project) == target.namespace
     has_hiding_network = target.typed == f"{target.service}.{group.project}" and group.project in group.networks
     listed = (each for each in host.network.container_services if each.is_in_project)
-    local = next((each for each in listed if (each.namespace, each.name) == (group.project, target.service)), None)
+    agents = facts.fleet.hosts.viewpoint(host).agents
+    neighbors = [each for each in _containers(facts) if each.get("host") in agents and instances.is_tracked(each)]
+    name = neighbors[0]["service"] if facts.named_containers and neighbors else facts.typed_alias or target.service
+    local = next(
+        (each for each in listed if each.namespace == group.project and name in (each.name, *each.aliases)), None
+    )
     if local is None or not (facts.is_bare_in_project or (is_own_project and has_hiding_network)):
         return None
     if local.networks and group.networks and set(local.networks).isdisjoint(group.networks):
@@ -251,8 +265,6 @@ def _about_neighbor(facts: Facts, caller: _Caller) -> Finding | None:
     if not facts.is_bare_in_project:
         remedy = f"Rename the network {group.project}, whose name hides that of the project."
     start = f"On {host.name}, the engine answers that name itself"
-    agents = facts.fleet.hosts.viewpoint(host).agents
-    neighbors = [each for each in facts.instances if each.get("host") in agents and instances.is_tracked(each)]
     if not neighbors:
         return Finding("error", "bare_name", f"{start}, and this host's container does not run.", remedy)
     names = brief(f"{each['meta'].get('container.name', each['id'])} ({each['status']})" for each in neighbors)
@@ -282,8 +294,10 @@ def _judge(facts: Facts, caller: _Caller, callee: Json) -> Finding:
     if obstacle:
         cause, remedy = obstacles.describe(obstacle, meta)
         return Finding("error", obstacle, f"{route}: {cause}.", f"Remedy: {remedy}.")
-    if not (instances.is_published(facts, callee) or _is_own(caller, callee)):
-        message = f"{route}: no instance is ready, so only the containers of its own project may call it."
+    if not (instances.is_published(facts, callee) or _is_own(caller, callee) or facts.cluster_address):
+        message = (
+            f"{route}: no instance with that name is ready, so only the containers of its own project may call it."
+        )
         return Finding("error", "last_resort", message, "Make an instance ready.")
     if is_local and caller.identity == "host":
         return Finding("note", "allowed", f"{route}: a host reaches every port of what runs on it.")

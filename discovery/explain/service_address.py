@@ -10,9 +10,9 @@ from typing import Final
 
 from discovery.explain import instances, obstacles
 from discovery.explain.facts import Facts, Finding, Json
-from discovery.model import Instance, Mirror, Port, Service
+from discovery.model import Service
 from discovery.text import brief
-from discovery.traffic import balancing
+from discovery.traffic import balancing, container_meta
 from discovery.traffic.reach import CLUSTER_ADDRESS
 
 _ADD_OVERLAY: Final = "Run `discovery overlay add` on {host} (docs/guides/containers.md)."
@@ -58,26 +58,12 @@ def diagnose(facts: Facts) -> Iterator[Finding]:
         yield _ruled_out(facts, reason, blocked.get(reason, []))
     elif not facts.service_address:
         yield from _not_allocated(facts, facts.service)
-    elif not facts.is_answered_with_service_address:
+    elif facts.responses and not facts.is_answered_with_service_address:
         yield _not_answered(facts)
     else:
         message = f"{facts.service_address} is the service address. The caller's host balances it over the instances."
         yield Finding("note", "service_address", message)
         yield from _about_calls(facts, blocked)
-
-
-def _spec(view: Json) -> Instance:
-    """Convert an instance from the API to what :func:`balancing.endpoint` reads."""
-    return Instance(
-        view["namespace"],
-        view["service"],
-        view["id"],
-        tuple(view["addresses"]),
-        tuple(Port(port["name"], port["port"], port["protocol"]) for port in view["ports"]),
-        meta=tuple(view["meta"].items()),
-        networks=tuple(view.get("networks") or ()),
-        mirror=Mirror(view["mirror"]["sync"]) if view.get("mirror") else None,
-    )
 
 
 def _inner_subnets(facts: Facts) -> tuple[str, ...]:
@@ -89,7 +75,7 @@ def _unreachable(facts: Facts) -> dict[str, list[Json]]:
     inner_subnets = _inner_subnets(facts)
     blocked: dict[str, list[Json]] = {}
     for view in facts.instances:
-        endpoint = balancing.endpoint(_spec(view), inner_subnets)
+        endpoint = balancing.endpoint(instances.spec(view), inner_subnets)
         if not isinstance(endpoint, balancing.Endpoint):
             blocked.setdefault(endpoint, []).append(view)
     return blocked
@@ -104,7 +90,7 @@ def _obstacle(facts: Facts, view: Json) -> str | None:
         return reason
     if _lacks_overlay(facts):  # otherwise, each container would be blamed for its missing cluster address
         return None
-    local = [_spec(each) for each in facts.instances if not each.get("site")]
+    local = [instances.spec(each) for each in facts.instances if not each.get("site")]
     return balancing.instance_obstacle(local, _inner_subnets(facts))
 
 
@@ -123,12 +109,15 @@ def _describe(reason: str, blocked: list[Json]) -> tuple[str, str]:
 
 def _ruled_out(facts: Facts, reason: str, blocked: list[Json]) -> Finding:
     cause, remedy = _describe(reason, blocked)
+    is_intended = reason in _OF_SERVICE
+    if {each["meta"].get(container_meta.UNMAPPED) for each in facts.instances} == {"host_network"} and not is_intended:
+        cause, is_intended = "each container shares its host's network, and is called at that host's address", True
     ids = f" ({brief(view['id'] for view in blocked)})" if blocked else ""
     message = f"DNS answers with no service address, because {cause}{ids}."
     if address := (facts.service or {})["address"]:
         message += f" Hosts still balance {address} for the callers that have it."
     remedy = remedy.format(path=facts.target.path)
-    return Finding("note" if reason in _OF_SERVICE else "warning", f"service_address_{reason}", message, remedy)
+    return Finding("note" if is_intended else "warning", f"service_address_{reason}", message, remedy)
 
 
 def _not_allocated(facts: Facts, view: Json) -> Iterator[Finding]:
@@ -169,7 +158,7 @@ def _about_calls(facts: Facts, blocked: dict[str, list[Json]]) -> Iterator[Findi
             cause, remedy = _describe(reason, missed)
             message = f"The service address cannot reach {brief(ids)}: {cause}."
             yield Finding("warning", "service_address_unreachable", message, remedy)
-    if instances.last_resorts(facts):
+    if instances.last_resorts(facts, facts.instances):
         message = "No instance is ready, so only the containers of its own project may call it."
         yield Finding("warning", "last_resort", message, "To serve other callers too, make an instance ready.")
     elif not ready and facts.instances_complete and not facts.failover_site:

@@ -275,3 +275,99 @@ async def test_call_of_a_container_is_judged_without_this_hosts_resolver(site, m
 
     assert explanation["verdict"].startswith("shop/api may call shop/db.")
     assert explanation["resolver"] is None
+
+
+async def test_replica_with_host_networking_is_reached_at_the_service_address(site):
+    await start(site, HOSTS, DB, API, unmapped("db", 2, "host_network", "10.0.0.2"), has_service_address=True)
+
+    assert {each["severity"] for each in (await site.explain("db.shop"))["findings"]} == {"note"}
+
+
+async def test_service_with_only_host_networking_gets_no_warning(site):
+    await start(site, HOSTS, unmapped("job", 1, "host_network", "10.0.0.1"), has_service_address=True)
+
+    [note] = (await site.explain("job.shop"))["findings"]
+
+    assert note["severity"] == "note"
+    assert "host's network" in note["message"]
+
+
+async def test_cluster_address_may_be_called_whatever_its_health(site):
+    await start(site, HOSTS, member("db", 1, status="not_ready"), BLOG)
+
+    await site.explain("10.210.1.2", "--from", "app.blog")
+
+
+def with_names(number, service, *aliases, hostnames=()):
+    names = {"aliases": (*aliases, *hostnames), "hostnames": hostnames}
+    return adopted(number, container_services=(ContainerService("shop", service, True, networks=("net",), **names),))
+
+
+def answers(explanation):
+    return sorted(record["data"] for record in explanation["answers"])
+
+
+SHORT_ID = "3f2a9c1b7d4e"
+REPLICA_HOSTS = [with_names(1, "db", "one", hostnames=("pg1",)), with_names(2, "db", hostnames=("pg2",))]
+
+
+def first_replica(**fields):
+    meta = dict(DB.meta) | {"container.id": SHORT_ID, "container.name": "one"}
+    return replace(DB, hostname="pg1", meta=tuple(sorted(meta.items())), **fields)
+
+
+@pytest.mark.parametrize("name", ["pg1", "pg1.shop", "one", SHORT_ID])
+@pytest.mark.parametrize("status", ["ready", "not_ready"])
+async def test_name_of_one_container_leads_to_it_whatever_its_health(site, name, status):
+    await start(site, REPLICA_HOSTS, first_replica(status=status), member("db", 2), API, has_service_address=True)
+
+    explanation = await site.explain(name, "--from", "api.shop")
+
+    assert answers(explanation) == ["10.210.1.2"]
+    assert "db-1" in finding(explanation, "project_alias")["message"]
+    assert finding(explanation, "allowed")["message"].startswith("From h2 to h1")
+
+
+@pytest.mark.parametrize(("status", "caller"), [("draining", "api.shop"), ("not_ready", "app.blog")])
+async def test_name_of_one_container_obeys_a_drain_and_hides_it_from_others(site, status, caller):
+    await start(site, REPLICA_HOSTS, first_replica(status=status), member("db", 2), API, BLOG)
+
+    assert answers(await site.explain("pg1.shop", "--from", caller, code=1)) == []
+
+
+async def test_name_of_a_stopped_container_does_not_lead_to_another_replica(site):
+    await start(site, REPLICA_HOSTS, member("db", 2), API)
+
+    explanation = await site.explain("pg1", "--from", "api.shop", code=1)
+
+    assert "No registered container has the name pg1" in explanation["verdict"]
+
+
+@pytest.mark.parametrize(
+    ("statuses", "expected"),
+    [
+        (("ready", "ready"), ["10.210.1.2", "10.210.2.2"]),
+        (("not_ready", "ready"), ["10.210.2.2"]),
+        (("not_ready", "not_ready"), ["10.210.1.2", "10.210.2.2"]),
+    ],
+)
+async def test_shared_alias_leads_to_the_containers_of_all_its_services(site, statuses, expected):
+    hosts = [with_names(1, "blue", "app"), with_names(2, "green", "app"), adopted(3, "api")]
+    await start(site, hosts, member("blue", 1, status=statuses[0]), member("green", 2, status=statuses[1]))
+    await site.add(hosts, member("api", 3))
+
+    explanation = await site.explain("app", "--from", "api.shop")
+
+    assert answers(explanation) == expected
+    assert "blue-1, green-2" in finding(explanation, "project_alias")["message"]
+    assert [each for each in explanation["findings"] if each["severity"] == "error"] == []
+
+
+@pytest.mark.parametrize("name", ["pg1", SHORT_ID])
+async def test_name_of_a_container_outside_its_project_is_not_a_service_to_register(site, name):
+    await start(site, REPLICA_HOSTS, first_replica())
+
+    explanation = await site.explain(name, code=1)
+
+    assert "project shop" in explanation["verdict"]
+    assert "register" not in explanation["findings"][0]["remedy"]
