@@ -343,7 +343,6 @@ DNS_ANSWERS_MAX: Final = 4_096  # A records of 16 bytes that fill a TCP message
 DNS_AUDIENCES_MAX: Final = 4096  # combinations of host and network that a worker tells apart before it starts again
 DNS_AUDIENCE_INSTANCES_MAX: Final = 100_000  # per worker; the copies of instances for those combinations
 DNS_WAITING_QUERIES_MAX: Final = 1024  # that wait for a service address; further ones get the instances
-DNS_DELAYED_RESPONSES_MAX: Final = 16_384  # that a worker delays as a second name server; further ones are dropped
 DNS_FORMER_NAMES_MAX: Final = 8192  # of services that have recently ceased to exist; a worker then forgets the oldest
 DNS_ASKERS_MAX: Final = 16_384  # clients whose network, cookie and permissions a worker caches
 DNS_REFUSED_CLIENTS_MAX: Final = 1024  # whose queries a worker counts; it forgets the one that has been silent longest

@@ -48,7 +48,6 @@ from discovery.dns.server.feed_client import FeedClient
 from discovery.dns.server.network_responder import NetworkResponder
 from discovery.dns.server.query_log import LoggedHandler, LoggedServer, QueryLog
 from discovery.dns.server.rate_limit import RateLimitedServer, RateLimiter
-from discovery.dns.server.second_server import DelayedResponses, DelayingServer
 from discovery.dns.server.site_clients import ClientList, SiteClients
 from discovery.dns.transport.loop import READ, Loop
 from discovery.dns.transport.tcp import TcpServer
@@ -146,7 +145,6 @@ class Worker:
             self.encrypted = EncryptedListeners(self.loop, time.monotonic, settings, options.tls_fd, options.https_fd)
 
         self.udp: list[UdpSocket] = []
-        self._delayed = DelayedResponses(self.responder, time.monotonic)
         self._depositor = None if settings.keeper_fd is None else Depositor(settings.keeper_fd)
         self._stopping = False
         self._report_at = time.monotonic() + REPORT_INTERVAL_S
@@ -216,7 +214,7 @@ class Worker:
 
     def _run_once(self) -> None:
         """Wait for queries and changes until the next timer, and then do a part of the pending work."""
-        wait_s = min(self.feed.tick(), self._delayed.tick())
+        wait_s = self.feed.tick()
         if self.forwarding is not None:
             wait_s = min(wait_s, self.forwarding.tick())
         if self.notifier is not None and self.feed.zone is not None:
@@ -300,8 +298,8 @@ class Worker:
         handler = self.tsig_handler or self._deferred
         offered = self._sockets_of_predecessor()
         for host, port in self.options.listen:
-            deferring = DeferringServer(handler, only_postponed=only_postponed, delayed=self._delayed)
-            server = DelayingServer(self._udp_server(host, deferring), self._delayed, deferring.send)
+            deferring = DeferringServer(handler, only_postponed=only_postponed)
+            server = self._udp_server(host, deferring)
             udp = UdpSocket(self.loop, host, port, server, batched=batched, bound=offered.get((host, port)))
             deferring.sock = udp.sock
             self.udp.append(udp)

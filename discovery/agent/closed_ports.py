@@ -33,7 +33,7 @@ FLAP_HOLD_S: Final = 5.0
 def is_watchable(spec: Instance) -> bool:
     """Return whether the host's sockets can say anything about an instance.
 
-    The socket of a container's published port belongs to its engine, and the tracker sees the container's exit anyway.
+    A container has its own sockets, which the tracker watches.
     """
     if spec.is_mirrored or (spec.namespace, spec.service) == OWN_SERVICE:
         return False

@@ -21,7 +21,7 @@ from discovery.checks.accept_queues import AcceptQueues
 from discovery.command import PortState
 from discovery.conditions import Condition
 from discovery.errors import RegistryError
-from discovery.model import ChangeSet, Doubt, InstanceRecord, PortFinding
+from discovery.model import ChangeSet, InstanceRecord, PortFinding
 from discovery.registry.served import ServedRegistry
 from discovery.reserved_keys.agents import stored_settings
 from discovery.system import listeners, netlink
@@ -64,7 +64,7 @@ class PortWatch:
         self._read_s = -math.inf
         self._queues: Final = AcceptQueues[Endpoint]()
         self._stalled: set[Endpoint] = set()
-        self._container_doubts: Mapping[Location, Doubt] = {}
+        self._container_doubts: Mapping[Location, PortFinding] = {}
         self._container_doubts_s = -math.inf
         self._started_s = -math.inf
         self._findings: Mapping[Location, PortFinding] = {}
@@ -117,7 +117,7 @@ class PortWatch:
         self._changed.update(location_of(record.spec) for record in stored)
         self._changed.update(self._marked, self._ports.locations, self._host.view.locations)
 
-    def set_container_doubts(self, doubts: Mapping[Location, Doubt]) -> None:
+    def set_container_doubts(self, doubts: Mapping[Location, PortFinding]) -> None:
         """Take the tracker's latest findings. It must repeat them, because nothing else would end them."""
         self._container_doubts = doubts
         self._container_doubts_s = self._host.clock()

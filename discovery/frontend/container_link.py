@@ -17,16 +17,16 @@ from discovery.conditions import Condition
 from discovery.containers.link import API_SOCKET, LINK_SOCKET, Link, short_path
 from discovery.containers.model import host_names, overlay_files
 from discovery.containers.model.host_names import HostNames, HostProjects, NamesByEngine
-from discovery.containers.model.messages import Bye, Doubts, Greeting, Status
+from discovery.containers.model.messages import Answering, Bye, Doubts, Greeting, Status
 from discovery.frontend.container_settings import tracker_settings
-from discovery.model import Doubt
+from discovery.model import PortFinding
 from discovery.security import LOCAL_TOKEN_FILE, client_tls
 from discovery.supervisor.launch import NodeSettings
 from discovery.system.saved_copy import SavedCopy
 from discovery.system.state_file import StateFile
 from discovery.system.tasks import wait_for_event
 
-OnDoubts = Callable[[Mapping[tuple[str, str, str], Doubt]], None]
+OnDoubts = Callable[[Mapping[tuple[str, str, str], PortFinding]], None]
 
 SILENT_S_MAX: Final = 20.0
 CALLERS_S_MAX: Final = 5.0  # enough for a restart of the process
@@ -55,7 +55,7 @@ class ContainerLink:
     """What the daemon knows from its container process.
 
     Args:
-        on_doubts: receives the instances whose containers seem to hang.
+        on_doubts: receives the instances whose containers seem dead or hung.
         on_names: called when :attr:`names` may have changed.
         on_report: called after each status.
     """
@@ -162,6 +162,7 @@ class ContainerLink:
         """Have the process renew its leases, so that they have their whole TTL for the time without this daemon."""
         if self._serving.locked():
             self._may_stop.clear()
+            self.link.withdraw(Answering)
             self.link.send(Bye())
             await wait_for_event(self._may_stop, BYE_S_MAX)
 

@@ -14,6 +14,8 @@ import msgspec
 import discovery
 from discovery import conditions, limits, model
 from discovery.config.addresses import WILDCARDS, is_wildcard, split_address
+from discovery.containers.model import host_names
+from discovery.containers.model.messages import Answering
 from discovery.frontend.container_link import ContainerLink, OnDoubts
 from discovery.frontend.own_addresses import AddressWatch
 from discovery.frontend.own_network import NetworkWatch
@@ -30,6 +32,7 @@ from discovery.traffic.projects import ContainerService
 from discovery.validation.address_rules import canonical_host, host_rule
 
 TRACKER_WAIT_S: Final = 5.0  # how long DNS queries wait for the first report of the container tracker
+WORKERS_POLL_S: Final = 0.05
 LOOPBACK: Final = "127.0.0.1"
 
 
@@ -73,9 +76,7 @@ class OwnHost:
         registry.conditions += [self._conditions, *(part.conditions for part in parts)]
 
     def _conditions(self) -> Iterator[conditions.Condition]:
-        if len(self._container_services()) > (limit := limits.HOST_CONTAINER_SERVICES_MAX):
-            what = f"has containers of more than {limit} services, so DNS does not know the names of all"
-            yield conditions.Condition("project_names", what, "remove stopped containers, or move some to other hosts")
+        yield from host_names.exceeded_limits(self._container_services(), self._contested_names())
 
     def start(self, tasks: BackgroundTasks, *, awaits_tracker: bool) -> None:
         """Follow the host. With ``awaits_tracker``, new DNS workers do not answer until the tracker has reported."""
@@ -85,15 +86,24 @@ class OwnHost:
         self._refresh_network()
         tasks.spawn("network", self._network.run(self._refresh_network))
         tasks.spawn("service addresses", self._installer.run())
+        if self._settings.config.containers.overlay:
+            tasks.spawn("name server", self._take_back_queries())
+
+    async def _take_back_queries(self) -> None:
+        """Tell the container process when the containers no longer need a stand-in for their name server."""
+        await self.has_current_addresses.wait()
+        while self._registry.hub.lagging_workers():  # noqa: ASYNC110 - no single event tells
+            await asyncio.sleep(WORKERS_POLL_S)
+        self.containers.link.send(Answering())
 
     def set_agent(self, agent: AgentInfo) -> None:
         """Replace the description of this agent, also while serving. Add the current network of its host."""
         network = msgspec.structs.replace(
             self._network.read(agent.address),
-            project_names=self._contested_names(),
+            project_names=self._contested_names()[: limits.HOST_PROJECT_NAMES_MAX],
             has_service_addresses=self._installer.is_balancing,
             silent_peers=self._installer.silent_peers,
-            container_services=self._container_services()[: limits.HOST_CONTAINER_SERVICES_MAX],
+            container_services=host_names.bounded(self._container_services()),
             group_addresses=self._installer.group_addresses,
         )
         agent = msgspec.structs.replace(agent, network=network)
@@ -126,7 +136,7 @@ class OwnHost:
     def _on_tracker_report(self) -> None:
         self._has_tracker_report = True
         reported = self.agent.network.project_names if self.agent.network else ()
-        if self._contested_names() != reported:
+        if self._contested_names()[: limits.HOST_PROJECT_NAMES_MAX] != reported:
             self._refresh_network()
         self._release_dns()
 
@@ -145,7 +155,7 @@ class OwnHost:
                 for name in names
                 if any(store.instances(each, name) or store.service(each, name) for each in namespaces)
             ]
-        return tuple(sorted(names)[: limits.HOST_PROJECT_NAMES_MAX])
+        return tuple(sorted(names))
 
 
 def describe_agent(settings: NodeSettings) -> AgentInfo:

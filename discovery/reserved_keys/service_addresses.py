@@ -22,6 +22,7 @@ from discovery.model import KeyRecord, is_name
 from discovery.reserved_keys import overlay_blocks
 from discovery.reserved_keys.overlay_blocks import Table
 from discovery.syntax import inputs
+from discovery.traffic.reach import block_of
 
 PREFIX: Final = "consul/address/"
 _RELEASED: Final = f"{PREFIX}-/"  # no namespace has this name
@@ -79,11 +80,6 @@ def find(lookup: Callable[[str], KeyRecord | None], namespace: str, service: str
     """Return the address of a service, given the function that looks up the keys of a state."""
     stored = lookup(key(namespace, service))
     return None if stored is None else read(stored.value)
-
-
-def block_of(address: str) -> str:
-    """Return the block that has an address."""
-    return f"{address.rpartition('.')[0]}.0/{overlay_blocks.BLOCK_PREFIX}"
 
 
 def capacity(cidr: str) -> int:

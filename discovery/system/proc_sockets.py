@@ -37,6 +37,13 @@ def count(pid: int) -> int:
     return int(used)
 
 
+def established(pid: int) -> int:
+    """Return the number of TCP connections. This is cheap too."""
+    with open(f"/proc/{pid}/net/snmp", "rb") as file:
+        names, values = (line.split() for line in file if line.startswith(b"Tcp:"))
+    return int(values[names.index(b"CurrEstab")])
+
+
 def listeners(directory: str = "/proc") -> Iterator[Listener]:
     """Yield the listening sockets of this namespace, or of the process with the directory ``/proc/PID``.
 

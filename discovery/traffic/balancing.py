@@ -3,8 +3,8 @@
 The kernel of the caller's host picks one of the *slots* of a port at random. :mod:`.selection` chooses the instances,
 and each gets slots in proportion to its share.
 
-Whether an instance can get calls does not depend on the caller's host. A container has two name servers, and both must
-decide alike whether to answer with the address.
+Whether an instance can get calls does not depend on the caller's host, because another daemon may answer in place of
+that host's.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import Final, Literal, NamedTuple
 
 from discovery import limits
 from discovery.model import DRILL_NAMESPACE, OWN_SERVICE, Instance, Policy, Service, host_name
-from discovery.traffic import projects, reach, selection
+from discovery.traffic import container_meta, marks, projects, reach, selection
 from discovery.traffic.selection import Position
 
 Reason = Literal[
@@ -31,7 +31,8 @@ Reason = Literal[
 - ``host_name``, ``ipv6``, ``networks``: an instance has a host name, an IPv6 address, or addresses on named networks.
   One such instance rules out the address of its service.
 - ``no_ports``: the instance has no open port, or a container has more than its metadata can list.
-- ``no_cluster_address``: the instance is a container outside the overlay.
+- ``no_cluster_address``: the instance is a container outside the overlay. One with host networking is reached at its
+  host's address, but is no reason to give its service an address.
 - ``local_address``: its address is not that of another machine, or lies in a container bridge or the overlay's range.
 """
 _OF_WHOLE_SERVICE: Final[tuple[Reason, ...]] = ("host_name", "ipv6", "networks")
@@ -72,7 +73,9 @@ def setting_obstacle(namespace: str, settings: Service | None, is_default: bool)
 
 def instance_obstacle(instances: Iterable[Instance], inner_subnets: tuple[str, ...]) -> Reason | None:
     """Return why a service with these instances gets no address. Without instances, there is no reason."""
-    endpoints = [endpoint(spec, inner_subnets) for spec in instances]
+    endpoints = [
+        "no_cluster_address" if _has_host_network(spec) else endpoint(spec, inner_subnets) for spec in instances
+    ]
     for reason in _OF_WHOLE_SERVICE:
         if reason in endpoints:
             return reason
@@ -89,7 +92,9 @@ def endpoint(spec: Instance, inner_subnets: tuple[str, ...]) -> Endpoint | Reaso
     """
     meta = dict(spec.meta)
     ports = tuple(dict.fromkeys([f"{port.port}/{port.protocol}" for port in spec.ports]))
-    if reach.CONTAINER_ID in meta and not spec.is_mirrored:
+    if _has_host_network(spec):
+        ports += (ANY_PORT,)  # as at the host's address, which its callers would get otherwise
+    elif reach.CONTAINER_ID in meta and not spec.is_mirrored:
         return _container_endpoint(meta, ports)
 
     if host_name(spec) is not None:
@@ -104,11 +109,15 @@ def endpoint(spec: Instance, inner_subnets: tuple[str, ...]) -> Endpoint | Reaso
     return "local_address"
 
 
+def _has_host_network(spec: Instance) -> bool:
+    return (container_meta.UNMAPPED, "host_network") in spec.meta and not spec.is_mirrored
+
+
 def plain_addresses(instances: Iterable[Instance]) -> Iterator[str]:
     """Yield the addresses at which instances may be reached outside the overlay, in the order of preference."""
     for spec in instances:
         meta = dict(spec.meta)
-        if spec.is_mirrored or reach.CONTAINER_ID not in meta:
+        if spec.is_mirrored or reach.CONTAINER_ID not in meta or _has_host_network(spec):
             yield from spec.addresses
         published = meta.get(reach.PUBLISHED, "")
         if spec.is_mirrored and reach.is_canonical(published) and ":" not in published:
@@ -152,10 +161,26 @@ def shares_by_port(
         for port in reachable[spec.id].ports if spec.id in reachable else ():
             by_port.setdefault(port, []).append(spec)
     shares = {}
-    for port, serving in by_port.items():
+    for port, serving in _with_closed_ports(by_port).items():
         slots = _slots(selection.select(serving, policy, position, min_healthy_ppm), policy, position)
         shares[port] = [Share(spec, reachable[spec.id].address, slots[spec.id]) for spec in serving if spec.id in slots]
     return shares
+
+
+def _with_closed_ports(by_port: dict[str, list[Instance]]) -> dict[str, list[Instance]]:
+    """Mark each container for the TCP ports at which only others listen. The selection then treats it as a process.
+
+    A port that no instance declares gets an entry if the containers differ in it.
+    """
+    specs = {spec.id: spec for serving in by_port.values() for spec in serving}
+    listening = {id: container_meta.listening_ports(dict(spec.meta)) for id, spec in specs.items()}
+    marked = dict(by_port)
+    for port in frozenset().union(*filter(None, listening.values())):
+        serving = by_port.get(port) or by_port.get(ANY_PORT, [])
+        closed = {spec.id for spec in serving if (ports := listening[spec.id]) is not None and port not in ports}
+        if closed:
+            marked[port] = [marks.with_port_finding(spec, "port") if spec.id in closed else spec for spec in serving]
+    return marked
 
 
 def _slots(selected: selection.Selection[Instance], policy: Policy | None, position: Position) -> dict[str, int]:

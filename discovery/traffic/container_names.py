@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import re
+from collections.abc import Iterable, Sequence, Set
 from typing import Final, NamedTuple
 
+from discovery.model import CONTAINER_NAME, Instance
 from discovery.naming import environments
+from discovery.traffic import reach
 from discovery.traffic.projects import CallerGroup, ContainerService
 
 NO_PROJECT: Final = CallerGroup("")
 """Stands for the group of a caller outside the projects."""
 UNKNOWN_PROJECT: Final = CallerGroup("?")
 """Stands for the group of a caller that a name server cannot identify."""
+_SHORT_ID: Final = re.compile(rb"[0-9a-f]{12}")
 
 
 class Environment(NamedTuple):
@@ -40,8 +44,7 @@ class ContainerNames:
     """The names of the running and stopped containers on the hosts of one environment.
 
     Attributes:
-        by_project: for each private project, the services that each of its names stands for.
-        hostnames: for each project and service, the names of its single containers.
+        by_project: for each private project, the services whose containers have each of its names.
         networks: for each project and service, the networks of its containers.
         bare: the names of all those projects.
         namespaces: those of all the containers.
@@ -51,12 +54,12 @@ class ContainerNames:
     def __init__(self, environment: str, services: Iterable[ContainerService]) -> None:
         services = set(services)
         self.by_project: Final[dict[bytes, dict[bytes, set[bytes]]]] = {}
-        self.hostnames: Final[dict[tuple[bytes, bytes], set[bytes]]] = {}
+        self._hostnames: Final[dict[tuple[bytes, bytes], set[str]]] = {}
         self.networks: Final[dict[tuple[bytes, bytes], set[str]]] = {}
         for service in services:
             if service.is_in_project:
                 key = service.namespace.encode(), service.name.encode()
-                self.hostnames.setdefault(key, set()).update(name.encode() for name in service.hostnames)
+                self._hostnames.setdefault(key, set()).update(service.hostnames)
                 self.networks.setdefault(key, set()).update(service.networks)
                 names = self.by_project.setdefault(service.namespace.encode(), {})
                 for name in (service.name, *service.aliases):
@@ -67,7 +70,32 @@ class ContainerNames:
         self.namespaces: Final = {namespace for namespace, _ in pairs}
         self.environment: Final = Environment(environment, frozenset(self.by_project), pairs) if environment else None
 
+    def services_named(self, project: bytes, name: bytes) -> Set[bytes]:
+        """Return the services whose containers may have a name. IDs change too often for the hosts to report them."""
+        names = self.by_project.get(project, {})
+        if name not in names and _SHORT_ID.fullmatch(name):
+            return set().union(*names.values())
+        return names.get(name, {name})
+
+    def containers_named(
+        self, project: bytes, service: bytes, name: bytes, registered: Sequence[Instance]
+    ) -> list[Instance] | None:
+        """Return the registered containers of a service that have a name, or ``None`` if it is that of them all."""
+        if name == service:
+            return None
+        text = name.decode("latin-1")
+        named = [spec for spec in registered if text in _own_names(spec)]
+        hostnames = self._hostnames.get((project, service), ())
+        is_reported = service in self.by_project.get(project, {}).get(name, ())
+        is_one_of_several = (text in hostnames and len(hostnames) > 1) or 0 < len(named) < len(registered)
+        return None if is_reported and not is_one_of_several else named
+
     def is_on_network_of(self, caller: CallerGroup, service: bytes) -> bool:
         """Return whether a service of a caller's project shares a network with it, or is not known."""
         networks = self.networks.get((caller.project.encode(), service))
         return networks is None or not networks.isdisjoint(caller.networks)
+
+
+def _own_names(spec: Instance) -> tuple[str | None, ...]:
+    meta = dict(spec.meta)
+    return spec.hostname, meta.get(CONTAINER_NAME, "").lower(), meta.get(reach.CONTAINER_ID)

@@ -20,7 +20,7 @@ from discovery.naming import sites
 from discovery.traffic import marks, reach
 from discovery.traffic.container_names import ContainerNames
 from discovery.traffic.projects import CallerGroup, ContainerService, GroupAddress
-from discovery.traffic.reach import Viewpoint
+from discovery.traffic.reach import Viewpoint, block_of
 
 OVERLAY_INTERFACE: Final = "discovery0"
 """A host has the overlay while this interface has an IPv4 address."""
@@ -55,8 +55,7 @@ class HostNetwork(msgspec.Struct, frozen=True, omit_defaults=True):
         silent_peers: the hosts from which its tunnel gets no response.
         has_private_projects, environment: the options ``containers.private_projects`` and ``containers.environment``.
         container_services: those of its private projects, and in an environment also of its other containers.
-        group_addresses: the source addresses of its projects' calls: one for each group, and one for each replica.
-        block: its block of the overlay, if its daemon answers the queries that arrive through the tunnel.
+        group_addresses: the source addresses of its calls through the tunnel, each with the group that uses it.
     """
 
     addresses: tuple[str, ...] = ()
@@ -73,18 +72,11 @@ class HostNetwork(msgspec.Struct, frozen=True, omit_defaults=True):
     environment: str = ""
     container_services: tuple[ContainerService, ...] = ()
     group_addresses: tuple[GroupAddress, ...] = ()
-    block: str = ""
 
     @property
     def has_containers(self) -> bool:
         """Whether the host is set up to run containers."""
         return bool(self.bridges) or self.has_overlay or self.tracks_containers
-
-    @property
-    def serves_containers(self) -> bool:
-        """Whether its daemon can be the name server of its containers. They use only port 53, and not on loopback."""
-        servers = (server.rpartition(":") for server in self.name_servers)
-        return any(port == "53" and not reach.is_within(ip.strip("[]"), reach.LOOPBACK) for ip, _, port in servers)
 
 
 class AddressState(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -140,7 +132,6 @@ class Hosts:
         have_viewpoints: whether callers on different hosts may get different addresses. Finding that host takes time.
         have_undelivered: whether any instance has the mark :data:`UNDELIVERED`.
         private_environments: those of the hosts with private projects. An empty name stands for hosts without one.
-        own_container_names: those on this daemon's host.
         own: this daemon's host. It replaces the registered description, which is out of date during a cut.
     """
 
@@ -150,7 +141,6 @@ class Hosts:
         self.have_viewpoints = False
         self.have_undelivered = False
         self.private_environments: Collection[str] = ()
-        self.own_container_names = ContainerNames("", ())
         self.own: Host | None = None
         self._has_seen_loopback = False
         self._with_private_projects: Final[dict[str, str]] = {}  # the environment of each such host
@@ -159,6 +149,7 @@ class Hosts:
         self._by_name: Final[dict[str, Host]] = {}
         self._by_address: Final[dict[str, set[str]]] = {}
         self._by_bridge: Final[dict[str, set[str]]] = {}
+        self._by_block: Final[dict[str, set[str]]] = {}
         self._with_containers: Final[set[str]] = set()
         self._viewpoints: Final[dict[str, Viewpoint]] = {}
         self._callers: Final[dict[str, Host | None]] = {}
@@ -172,7 +163,6 @@ class Hosts:
         """Describe this daemon's host."""
         if host != self.own:
             self.own = host
-            self.own_container_names = ContainerNames("", () if host is None else host.network.container_services)
             self._changed()
 
     def set_undelivered(self, have_undelivered: bool) -> None:
@@ -196,12 +186,14 @@ class Hosts:
             del self._by_name[name]
             _unindex(self._by_address, {old.address, *old.network.addresses}, name)
             _unindex(self._by_bridge, set(old.network.bridges), name)
+            _unindex(self._by_block, _blocks(old), name)
             self._with_containers.discard(name)
             self._with_private_projects.pop(name, None)
         if host is not None:
             self._by_name[name] = host
             _index(self._by_address, {host.address, *host.network.addresses}, name)
             _index(self._by_bridge, set(host.network.bridges), name)
+            _index(self._by_block, _blocks(host), name)
             if host.network.has_containers:
                 self._with_containers.add(name)
             if host.network.has_private_projects:
@@ -233,8 +225,8 @@ class Hosts:
     # Lookups
 
     def caller_ranges(self) -> list[str]:
-        """Return the addresses of all hosts, and the subnets of this host's container bridges."""
-        ranges = list(self._by_address)
+        """Return the addresses and blocks of all hosts, and the subnets of this host's container bridges."""
+        ranges = [*self._by_address, *self._by_block]
         if self.own is not None:
             ranges += [self.own.address, *self.own.network.addresses, *self.own.network.bridges]
         return ranges
@@ -291,7 +283,14 @@ class Hosts:
         holders = [self._by_name[name] for name in self._by_address.get(address, ())]
         if len(holders) > 1:  # an address that many hosts have identifies none, unless an agent advertises it
             holders = [host for host in holders if host.address == address]
-        return max(holders, key=_knowledge, default=None)
+        return max(holders, key=_knowledge, default=None) or self.through_tunnel(address)
+
+    def through_tunnel(self, address: str) -> Host | None:
+        """Return the other host that has an address in its block. Its containers ask while its daemon is stopped."""
+        if self.own is None or not self.own.network.has_overlay:
+            return None
+        holders = self._by_block.get(block_of(address), set()) - {self.own.name}
+        return self._by_name[holders.pop()] if len(holders) == 1 else None
 
     def balancer(self, host: Host) -> Balancer:
         """Return who balances the service addresses of the callers on one of these hosts."""
@@ -374,6 +373,10 @@ def _alone(host: Host) -> Viewpoint:
         silent_peers=network.silent_peers,
         environment=network.environment,
     )
+
+
+def _blocks(host: Host) -> set[str]:
+    return {block_of(each.address) for each in host.network.group_addresses[:1]}
 
 
 def _knowledge(host: Host) -> tuple[bool, int, str]:

@@ -192,6 +192,11 @@ def is_within(address: str, subnets: tuple[str, ...]) -> bool:
     return ip is not None and any(ip in subnet for subnet in parse_subnets(subnets))
 
 
+def block_of(address: str) -> str:
+    """Return the block of the overlay that has an address."""
+    return f"{address.rpartition('.')[0]}.0/24"
+
+
 def is_canonical(text: str) -> bool:
     """Return whether text is an IP address in the registry's form. Any client can write metadata."""
     if ":" not in text:

@@ -6,7 +6,8 @@ depend on the client.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import random
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from msgspec.structs import replace
@@ -15,11 +16,14 @@ from discovery.dns.forward import project_names, short_names
 from discovery.dns.protocol import codes, name
 from discovery.dns.protocol.message import HEADER_BYTES, Query
 from discovery.dns.protocol.name import Labels
-from discovery.dns.protocol.sections import Response
+from discovery.dns.protocol.sections import Response, RRSet
 from discovery.dns.server.deferred import Send
 from discovery.dns.server.responder import Responder, WaitingQuery
+from discovery.dns.zone.instance import address_rdata
 from discovery.dns.zone.zone import Zone
+from discovery.syntax.inputs import IPV4
 
+_CONTAINER_TTL_S: Final = 1
 _NAME_AT: Final = HEADER_BYTES - 2  # relative to the end of the ID
 
 
@@ -81,10 +85,16 @@ class ContainerNameHandler:
         meaning = project_names.meaning(zone, query.labels, query.rtype, host)
         if meaning is None:
             return None
+        if meaning.is_early:
+            return b""
+        if self._responder.may_wait and self._newcomers.lacks_rules(zone.hosts, host, self._clock()):
+            return self._hold(query, packet, host, send)
         if meaning.labels is not None:
             reply = self._answer_as(meaning.labels, query, packet, host, send)
             if reply is not None:
                 return reply
+        if meaning.addresses:
+            return self._responder.encode(query, _with_addresses(zone, query, meaning.addresses))
         if meaning.rcode is None:
             return None
         # Docker 20.10 asks the next name server after a denial that is not authoritative.
@@ -108,7 +118,7 @@ class ContainerNameHandler:
         if self._responder.catalog is None and (self._responder.settings.subnets_host or has_search_domain):
             if labels is None and not is_unknown_outside:
                 return None
-            # musl would prefer a denial to the answer of its other name server.
+            # A denial would be wrong, and a resolver repeats its query after a failure.
             not_ready = Response(rcode=codes.SERVFAIL, authoritative=False, ede=codes.EDE_NOT_READY)
             return self._responder.encode(query, not_ready)
         if zone is None or labels is None:
@@ -119,8 +129,7 @@ class ContainerNameHandler:
         reply = self._answer_as(labels, query, packet, host, send, short_names.denial(zone.hosts, query.labels, host))
         if reply is not None or not short_names.is_reserved(zone, query.labels, labels):
             return reply
-        # The second name server may not know yet that the instances are gone, and another container may have their
-        # address. Docker 20.10 asks it after any denial that is not authoritative.
+        # Docker 20.10 asks its next name server after any denial that is not authoritative.
         return self._responder.encode(query, Response(rcode=codes.NXDOMAIN, authoritative=caller is zone.hosts.own))
 
     def _answer_as(
@@ -139,3 +148,11 @@ class ContainerNameHandler:
         if target is None:
             return self._responder.encode(completed, response)
         return self._forward(completed, packet, response, target, host, send)
+
+
+def _with_addresses(zone: Zone, query: Query, addresses: Sequence[str]) -> Response:
+    """Return the response for a name that has only these addresses. Most callers take the first."""
+    usable = [address for address in addresses if IPV4.fullmatch(address)] if query.rtype == codes.A else []
+    chosen = random.sample(usable, min(len(usable), zone.origin.settings.max_answers))
+    records = RRSet(codes.A, _CONTAINER_TTL_S, list(map(address_rdata, chosen)))
+    return Response(answer=[records] if chosen else [])

@@ -1,16 +1,19 @@
 """Decide what a name means on a host with private projects. No I/O.
 
-In a project, a bare name means that project's service and nothing else. Only the daemon of the caller's own host can
-tell the project, from the source address of the query. If it cannot, the caller gets no address that could be wrong.
+In a project, a bare name means that project's service and nothing else. The source address of the query tells the
+project: on the caller's own host, and to a stand-in. If it does not, the caller gets no address that could be wrong.
 A project that is apart on its host has no name in common with the other.
 No name of a project's service goes to an upstream. All other names are left to :mod:`.short_names`.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from functools import partial
 from typing import Final, NamedTuple
 
 from discovery.dns.forward import policy, short_names
+from discovery.dns.forward.project_containers import ProjectContainers
 from discovery.dns.protocol import codes
 from discovery.dns.protocol.name import Labels
 from discovery.dns.zone.zone import Zone
@@ -25,10 +28,19 @@ _WAITING_MAX: Final = 4096
 
 
 class Meaning(NamedTuple):
-    """The full name that a name stands for. If that does not exist, the RCODE, or ``None`` for an outside name."""
+    """What a name stands for. The first of these that exists decides.
+
+    Attributes:
+        labels: a full name.
+        addresses: those of containers.
+        rcode: ``None`` for an outside name.
+        is_early: the caller's host has not identified it yet. It gets no response, so that it asks again.
+    """
 
     labels: Labels | None = None
+    addresses: Sequence[str] = ()
     rcode: int | None = codes.NXDOMAIN
+    is_early: bool = False
 
 
 def meaning(zone: Zone, labels: Labels, rtype: int, client: str) -> Meaning | None:
@@ -38,7 +50,9 @@ def meaning(zone: Zone, labels: Labels, rtype: int, client: str) -> Meaning | No
     if host is None or not host.network.has_private_projects or rtype in short_names.DELEGATION_TYPES:
         return None
     names = hosts.container_names(host.network.environment)
-    caller = _group_of(hosts, host, client) or UNKNOWN_PROJECT
+    group = _group_of(hosts, host, client)
+    caller = group or UNKNOWN_PROJECT
+    qualified = partial(_qualified, zone, names, labels, host, caller)
     typed = short_names.as_typed(labels)
     text = b".".join(typed)
 
@@ -46,30 +60,31 @@ def meaning(zone: Zone, labels: Labels, rtype: int, client: str) -> Meaning | No
         own = caller.project.encode()
         if _is_apart(host, own):
             is_of_project = _is_bare(labels) or _is_service_of(zone, own, labels)
-            return Meaning() if is_of_project else _qualified(zone, names, labels)
+            return Meaning() if is_of_project else qualified()
         if text in names.by_project.get(own, ()):
             typed = (text,)  # an alias can have dots
         elif _has_own_network(zone, names, caller, typed):
             typed = typed[:1]
         elif not _is_bare(labels):
-            return _qualified(zone, names, labels)
+            return qualified()
         # The engine has answered if this host's container runs. Another host's must not stand in for a stopped one.
-        is_on_this_host = typed[-1] in hosts.own_container_names.by_project.get(own, ())
-        return Meaning() if is_on_this_host else _in_project(zone, names, own, typed, caller)
+        if _has_container(host, caller.project, typed[-1].decode("latin-1")):
+            return Meaning()
+        return _in_project(ProjectContainers(zone, names, own, host, is_member=True), typed, caller)
 
     is_name_of_project = _is_bare(labels) and typed[-1] in names.bare
     if caller == NO_PROJECT:
         if not is_name_of_project:
-            return _qualified(zone, names, labels)
-        is_denied = short_names.denial(hosts, labels, client) is not None
-        return Meaning() if is_denied else Meaning(short_names.complete(zone, labels))
+            return qualified()
+        denial = short_names.denial(hosts, labels, client)
+        return Meaning(short_names.complete(zone, labels)) if denial is None else Meaning(rcode=denial)
 
     may_be_in_project = any(each.is_in_project or each.is_apart for each in host.network.container_services)
     is_ambiguous = is_name_of_project or (_is_bare(labels) and may_be_in_project)
     is_ambiguous |= bool(labels) and _is_apart(host, labels[-1]) and _is_service_of(zone, labels[-1], labels)
     if host is not hosts.own and (is_ambiguous or text in names.bare):
-        return Meaning(rcode=codes.SERVFAIL)  # musl then waits for the response of the caller's own daemon
-    return Meaning() if is_ambiguous else _qualified(zone, names, labels)
+        return Meaning(rcode=codes.SERVFAIL, is_early=group is None)
+    return Meaning() if is_ambiguous else qualified()
 
 
 def _is_bare(labels: Labels) -> bool:
@@ -81,6 +96,14 @@ def _is_bare(labels: Labels) -> bool:
 def _is_apart(host: Host, project: bytes) -> bool:
     """Return whether a host has containers that only share their project's name with another host's."""
     return any(each.is_apart and each.namespace.encode() == project for each in host.network.container_services)
+
+
+def _has_container(host: Host, project: str, name: str) -> bool:
+    """Return whether a running or stopped container of a project has a name on a host."""
+    for each in host.network.container_services:
+        if each.is_in_project and each.namespace == project and (name == each.name or name in each.aliases):
+            return True
+    return False
 
 
 def _is_service_of(zone: Zone, project: bytes, labels: Labels) -> bool:
@@ -102,9 +125,11 @@ def _has_own_network(zone: Zone, names: ContainerNames, caller: CallerGroup, lab
 
 def _group_of(hosts: Hosts, host: Host, client: str) -> CallerGroup | None:
     """Return a client's group, or ``None`` if the tracker has not reported the client."""
-    if host is not hosts.own:
-        return UNKNOWN_PROJECT
     client = client.removeprefix("::ffff:")
+    if host is not hosts.own:
+        if hosts.through_tunnel(client) is None:
+            return UNKNOWN_PROJECT
+        return next((each.group for each in host.network.group_addresses if each.address == client), None)
     callers = host.caller_projects
     if client in callers:
         return callers[client]
@@ -114,13 +139,14 @@ def _group_of(hosts: Hosts, host: Host, client: str) -> CallerGroup | None:
     return NO_PROJECT if reach.is_within(client, subnets) else None
 
 
-def _qualified(zone: Zone, names: ContainerNames, labels: Labels) -> Meaning | None:
+def _qualified(zone: Zone, names: ContainerNames, labels: Labels, host: Host, caller: CallerGroup) -> Meaning | None:
     """Return the meaning of a name such as ``db.shop``, if that project has it in any environment."""
     if not _is_listed(zone.hosts, labels):
         return None
-    found = _in_project(zone, names, labels[-1], labels[:-1])
+    is_member = caller.project.encode() == labels[-1]
+    found = _in_project(ProjectContainers(zone, names, labels[-1], host, is_member), labels[:-1])
     is_below_service = len(labels) > 2
-    return Meaning(found.labels, rcode=None) if is_below_service else found
+    return found._replace(rcode=None) if is_below_service else found
 
 
 def _is_listed(hosts: Hosts, labels: Labels) -> bool:
@@ -129,23 +155,25 @@ def _is_listed(hosts: Hosts, labels: Labels) -> bool:
     return len(labels) > 1 and any(labels[-2] in names.by_project.get(labels[-1], ()) for names in every)
 
 
-def _in_project(
-    zone: Zone, names: ContainerNames, project: bytes, labels: Labels, member: CallerGroup | None = None
-) -> Meaning:
+def _in_project(project: ProjectContainers, labels: Labels, member: CallerGroup | None = None) -> Meaning:
     """Return the meaning of a project's name, which is the last label. ``member`` has asked for it as a bare name."""
-    name = labels[-1]
-    services = names.by_project.get(project, {}).get(name, {name})
+    *below, name = labels
+    services = sorted(project.names.services_named(project.project, name))
     if member is not None:  # as on one host, the name does not exist on other networks
-        services = {service for service in services if names.is_on_network_of(member, service)}
-    if not services:
-        return Meaning()
-    namespace = project if names.environment is None else names.environment.own_namespace(project)
-    # Several services can share an alias.
-    service = min(services, key=lambda each: (each != name, zone.find(namespace, each) is None, each))
-    hostnames = names.hostnames.get((project, service), ())
-    is_one_of_several = name in hostnames and len(hostnames) > 1
-    below = labels if is_one_of_several else labels[:-1]
-    return Meaning(short_names.full_name(zone, (*below, service, namespace)))
+        services = [service for service in services if project.names.is_on_network_of(member, service)]
+    found = [project.named(service, name) for service in services]
+    whole = [each.service for each in found if each.some is None]
+    is_one_service = len(found) == len(whole) == 1
+    if not (whole and (is_one_service or below)):
+        return Meaning(addresses=() if below else project.addresses(found))
+
+    service = name if name in whole else whole[0]
+    full = short_names.full_name(project.zone, (*below, service, project.namespace))
+    if below or project.zone.find(project.namespace, service) is not None:
+        return Meaning(full)
+    # The instances of a host without its daemon expire here, but its kernel still leads to them.
+    last_address = filter(None, [project.service_address(service)])
+    return Meaning(full, list(last_address) or project.addresses(found))
 
 
 def may_be_of_project(hosts: Hosts, labels: Labels) -> bool:
@@ -172,7 +200,8 @@ class Newcomers:
         if host is None:  # its network may be new too
             is_undecided = (is_of_project and _is_bare(labels)) or _is_listed(hosts, labels)
         else:
-            is_undecided = (is_of_project or _is_bare(labels)) and _group_of(hosts, host, client) is None
+            is_unreported = host is own and _group_of(hosts, host, client) is None
+            is_undecided = is_unreported and (is_of_project or _is_bare(labels))
         if not is_undecided:
             return False
         if len(self._since_s) >= _WAITING_MAX:

@@ -90,7 +90,7 @@ def denial(hosts: Hosts, labels: Labels, client: str) -> int | None:
     typed = b".".join(as_typed(labels)).decode("latin-1")
     host = hosts.of_caller(client)
     if host is not None and host is not hosts.own:
-        # Only the caller's own daemon sees its network. After SERVFAIL, musl waits for the response of that one.
+        # Only the caller's own daemon sees its network.
         return codes.SERVFAIL if typed in host.network.project_names else None
     if hosts.own is None or typed not in hosts.own.project_callers:
         return None

@@ -29,7 +29,7 @@ from discovery.dns.zone.environment import seen_in
 from discovery.dns.zone.instance import packed
 from discovery.dns.zone.mirrors import AllSites, SiteRoster, may_fail_over, node_label
 from discovery.dns.zone.origin import Origin, key_of
-from discovery.dns.zone.ptr_index import relative_name
+from discovery.dns.zone.ptr_index import relative_name, reverse_addresses
 from discovery.dns.zone.reverse import Prefix, PtrNames
 from discovery.dns.zone.service import ServiceRoster, ServiceType, is_published
 from discovery.dns.zone.service_addresses import NO_OFFER, Offer, Offers, is_offered
@@ -51,6 +51,7 @@ from discovery.reserved_keys import service_addresses, sync_keys
 from discovery.traffic import marks
 from discovery.traffic.hosts import AddressState, Balancer, Hosts
 from discovery.traffic.networks import Networks
+from discovery.traffic.reach import CLUSTER_ADDRESS
 
 if TYPE_CHECKING:  # a DNS worker must not load the store
     from discovery.store import Store
@@ -361,8 +362,9 @@ class StoreCatalog:
         """Return the PTR targets of an address."""
         canonical = str(ipaddress.ip_address(address))  # the store holds addresses in canonical form
         ptr_names = PtrNames()
-        for spec in self._published(self._source.instances_at(canonical)):
-            if canonical in spec.addresses:
+        holders = self._source.names_at(canonical) | self._source.names_with_meta((CLUSTER_ADDRESS, canonical))
+        for spec in self._published(filter(None, (self._source.instance(*names) for names in sorted(holders)))):
+            if canonical in reverse_addresses(spec):
                 ptr_names.add(relative_name(spec).encode(), spec.dns_ttl)
         for service in self._virtual_services():
             if canonical in service.virtual_ips:
@@ -373,7 +375,7 @@ class StoreCatalog:
         """Return whether any address within ``prefix`` has a PTR record."""
         is_below = _prefix_matcher(prefix)
         published = self._published(self._source.all_instances())
-        matches = (spec for spec in published for address in spec.addresses if is_below(address))
+        matches = (spec for spec in published for address in reverse_addresses(spec) if is_below(address))
         return any(host_name(spec) is None for spec in matches) or any(
             is_below(address) for service in self._virtual_services() for address in service.virtual_ips
         )

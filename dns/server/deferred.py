@@ -13,10 +13,8 @@ from collections.abc import Callable
 from typing import Any, Final, NamedTuple, Protocol
 
 from discovery.dns.protocol import codes
-from discovery.dns.server.edns_options import packed_address
 from discovery.dns.server.feed_client import SLICE_S
 from discovery.dns.server.responder import Responder, WaitingQuery
-from discovery.dns.server.second_server import DelayedResponses
 from discovery.dns.transport.mmsg import Slots, decode_sender
 from discovery.dns.transport.tcp import ReplyChannel
 from discovery.dns.zone import build
@@ -52,13 +50,9 @@ class DeferringServer:
 
     Args:
         only_postponed: whether the handler takes nothing but postponed queries. Dropping a flood then costs no more.
-        delayed: takes the deferred responses that must wait for the client's own daemon.
     """
 
-    def __init__(
-        self, handler: DeferredHandler, *, only_postponed: bool = False, delayed: DelayedResponses | None = None
-    ) -> None:
-        self._delayed = delayed
+    def __init__(self, handler: DeferredHandler, *, only_postponed: bool = False) -> None:
         self._only_postponed = only_postponed
         self.sock: socket.socket | None = None  # set by the worker after it creates the socket
         self._handler = handler
@@ -93,18 +87,12 @@ class DeferringServer:
 
     def _defer(self, packet: bytes, sender: Any) -> bytes | None:
         address = sender if isinstance(sender[0], str) else sender[1]
-        reply = self._handler.handle(packet, address[0], lambda late: self._send_deferred(late, sender), None)
+        reply = self._handler.handle(packet, address[0], lambda late: self._send(late, sender), None)
         if reply is not None:
             self._responder.dropped -= 1  # the responder counted it as dropped when it returned no response
         return reply
 
-    def _send_deferred(self, reply: bytes, sender: Any) -> None:
-        if self._delayed is not None and self._delayed.must_wait(reply, packed_address(sender)):
-            self._delayed.add(self.send, reply, sender)
-        else:
-            self.send(reply, sender)
-
-    def send(self, reply: bytes, sender: Any) -> None:
+    def _send(self, reply: bytes, sender: Any) -> None:
         """Send a response outside a batch. On a wildcard socket, send it from the address that received the query."""
         if self.sock is None or self.sock.fileno() < 0:
             return

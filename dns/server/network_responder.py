@@ -36,8 +36,6 @@ class NetworkResponder(Responder):
 
     Attributes:
         uses_tags: whether the responses can depend on the client.
-        is_second_server_of_batch: whether a client in the latest batch of slots also asks its own daemon. See
-            :mod:`.second_server`.
     """
 
     def __init__(
@@ -56,8 +54,6 @@ class NetworkResponder(Responder):
         self._tags: dict[int | bytes, bytes] = {}  # keyed by client address; an IPv4 address may be an integer
         self._by_audience: dict[Audience, bytes] = {}
         self._by_tag: dict[bytes, Catalog] = {}
-        self._bridges_by_tag: dict[bytes, tuple[str, ...]] = {}
-        self.is_second_server_of_batch = False
 
     def install(self, catalog: Catalog | None) -> None:
         """Serve from ``catalog``, filtered for each audience."""
@@ -70,7 +66,6 @@ class NetworkResponder(Responder):
         self._tags.clear()
         self._by_audience.clear()
         self._by_tag.clear()
-        self._bridges_by_tag.clear()
         self._newcomer_tags.clear()
         self._has_many_audiences = False
 
@@ -116,20 +111,12 @@ class NetworkResponder(Responder):
                 self._newcomer_tags.add(tag)
             if audience.environment is not None:
                 self._nxdomain_cache.exempt_tags.add(tag)
-            if audience.bridges_of_own_daemon is not None:
-                self._bridges_by_tag[tag] = audience.bridges_of_own_daemon
             self._has_many_audiences = len(self._by_tag) > limits.DNS_AUDIENCES_MAX
 
         tag = self._by_audience[audience]
         if not audience.lacks_rules:  # that ends with time
             self._tags[key] = tag
         return tag
-
-    def bridges_of_own_daemon(self, client: bytes) -> tuple[str, ...] | None:
-        """Return the container bridges of a client's host, or ``None`` if this is not the second name server there."""
-        if not self.uses_tags:
-            return None
-        return self._bridges_by_tag.get(self._tags.get(client) or self._classify(client, client))
 
     def _select_tag(self, tag: bytes) -> None:
         self._key_prefix = tag
@@ -141,7 +128,6 @@ class NetworkResponder(Responder):
             self._select_tag(self._tags.get(client) or self._classify(client, client))
 
     def _start_slots(self, slots: Slots, count: int) -> Sequence[bytes] | None:
-        self.is_second_server_of_batch = False
         zone = self._zone
         if zone is None:
             return super()._start_slots(slots, count)
@@ -160,8 +146,6 @@ class NetworkResponder(Responder):
             tags = [self._tags[clients[0]]] if count == 1 else itemgetter(*clients)(self._tags)
         except KeyError:
             tags = self._classify_slots(slots, clients)
-        if self._bridges_by_tag:  # decide now, because a later query of the batch can reassign the tags
-            self.is_second_server_of_batch = not self._bridges_by_tag.keys().isdisjoint(tags)
         return tags
 
     def _classify_slots(self, slots: Slots, clients: Sequence[int | bytes]) -> list[bytes]:

@@ -26,8 +26,6 @@ class Audience(NamedTuple):
         hidden: the instances of which they get the committed version, because they are on another host.
         balancer: who balances their service addresses, if they get those.
         environment: that of their host, if it has one.
-        bridges_of_own_daemon: the container bridges of their host, if it is another one and has a name server for its
-            containers, or else ``None``. Containers on the host's network need no bridge.
         lacks_rules: whether they are new containers of this host, whose calls would not pass yet.
     """
 
@@ -37,7 +35,6 @@ class Audience(NamedTuple):
     hidden: Undelivered | None = None
     balancer: Balancer = ""
     environment: Environment | None = None
-    bridges_of_own_daemon: tuple[str, ...] | None = None
     lacks_rules: bool = False
 
     def sees(self, spec: Instance) -> Instance | None:
@@ -58,12 +55,11 @@ def audience_of(client: bytes, network: str | None, hosts: Hosts, undelivered: U
     hidden = undelivered if hosts.have_undelivered and is_elsewhere else None
     if host is None or not hosts.have_viewpoints:
         return Audience(network, hidden=hidden)
-    # Containers have a second name server, and musl takes whichever answer comes first. So both must agree.
-    is_second_server = host is not hosts.own and host.network.tracks_containers
-    position = Position(host.name, host.locality) if is_second_server else None
+    # A stand-in for the daemon of a container host must give the same answers.
+    is_stand_in = host is not hosts.own and host.network.tracks_containers
+    position = Position(host.name, host.locality) if is_stand_in else None
     environment = hosts.container_names(host.network.environment).environment if host.network.environment else None
-    bridges = host.network.bridges if is_second_server and host.network.serves_containers else None
-    return Audience(network, hosts.viewpoint(host), position, hidden, hosts.balancer(host), environment, bridges)
+    return Audience(network, hosts.viewpoint(host), position, hidden, hosts.balancer(host), environment)
 
 
 def address_text(client: bytes) -> str:

@@ -59,6 +59,10 @@ class PackedRoster:
         """Return an instance, published or not."""
         return packing.drop(self.data, instance_id)[1]
 
+    def instances(self) -> list[Instance]:
+        """Return all instances, published or not."""
+        return packing.unpack(self.data)
+
     def snapshot(self) -> bytes:
         """Return the packed form."""
         return self.data

@@ -16,6 +16,8 @@ from discovery.dns.protocol import name
 from discovery.dns.zone.instance import ipv6_digits
 from discovery.dns.zone.reverse import Prefix, PtrNames
 from discovery.model import Instance, Service, is_host_name
+from discovery.syntax.inputs import IPV4
+from discovery.traffic.reach import CLUSTER_ADDRESS
 
 _BUCKET_CHARS_MAX: Final = 1024
 _TTL_DIGITS: Final = 10
@@ -110,7 +112,8 @@ class PtrIndex:
     def replace_instance(self, old: Instance | None, new: Instance | None) -> None:
         """Replace the records of a published instance. ``None`` stands for one that is absent or not published."""
         if old is not None:
-            if new and old.addresses == new.addresses and old.hostname == new.hostname and old.dns_ttl == new.dns_ttl:
+            has_same_name = new is not None and old.hostname == new.hostname and old.dns_ttl == new.dns_ttl
+            if new is not None and has_same_name and old.addresses == new.addresses and old.meta == new.meta:
                 return
             self._change_instance(SortedLines.remove, old)
         if new is not None:
@@ -128,7 +131,7 @@ class PtrIndex:
         """Take a shortcut for the most common form of an instance. A full sync spends a third of its time here."""
         for spec in specs:
             line = f"{' '.join(spec.addresses)} {spec.id}.{spec.service}.{spec.namespace}"
-            if spec.hostname is None and spec.dns_ttl is None and _is_plain_line(line):
+            if spec.hostname is None and spec.dns_ttl is None and not spec.meta and _is_plain_line(line):
                 change(self._targets, line)
             else:
                 self._change_instance(change, spec)
@@ -143,7 +146,8 @@ class PtrIndex:
         if spec.namespace:  # nodes from Consul's catalog API get no PTR records
             host = name.hostname(spec)
             text = f"{host}.{spec.service}.{spec.namespace}"
-            self._change(change, spec.addresses, text if host == spec.id else f"{text} {spec.id}", spec.dns_ttl)
+            addresses = reverse_addresses(spec) if spec.meta else spec.addresses
+            self._change(change, addresses, text if host == spec.id else f"{text} {spec.id}", spec.dns_ttl)
 
     def _change(self, change: _Change, addresses: Iterable[str], text: str, ttl: int | None) -> None:
         for address in addresses:
@@ -165,6 +169,13 @@ def _line_prefixes(prefix: Prefix) -> list[str]:
         return list("0123456789")
     octets = ".".join(map(str, prefix.value.to_bytes(prefix.bits // 8, "big")))
     return [octets + (" " if prefix.bits == prefix.address_bits else ".")]
+
+
+def reverse_addresses(spec: Instance) -> tuple[str, ...]:
+    """Return the addresses that have an instance as their PTR target. A replica calls from its cluster address."""
+    address = dict(spec.meta).get(CLUSTER_ADDRESS, "")
+    is_further = IPV4.fullmatch(address) and address not in spec.addresses and not spec.is_mirrored
+    return (*spec.addresses, address) if is_further else spec.addresses
 
 
 def relative_name(spec: Instance) -> str:

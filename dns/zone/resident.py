@@ -50,6 +50,10 @@ class ResidentRoster:
         published = self.index.published.get(instance_id)
         return self._unpublished.get(instance_id) if published is None else published.spec
 
+    def instances(self) -> list[Instance]:
+        """Return all instances, published or not."""
+        return [*self.published_specs(), *self._unpublished.values()]
+
     def snapshot(self) -> dict[str, PublishedInstance]:
         """Return a copy of the published instances by ID."""
         return self.index.published.copy()

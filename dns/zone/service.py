@@ -364,6 +364,10 @@ class ServiceRoster:
         """Return an instance, published or not."""
         return self._form.instance(instance_id)
 
+    def instances(self) -> list[Instance]:
+        """Return all instances, published or not."""
+        return self._form.instances()
+
     def snapshot(self) -> bytes | dict[str, PublishedInstance]:
         """Return the packed form, or the published instances of a resident service. Later changes affect neither."""
         return self._form.snapshot()

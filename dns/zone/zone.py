@@ -87,8 +87,11 @@ class Zone:
 
     def knows(self, namespace: bytes, service: bytes) -> bool:
         """Return whether a service has instances, settings or an address, or has recently had a name."""
-        name = (namespace, service)
-        return self.find(*name) is not None or name in self._absent or name in self.former_names
+        return self.find_any(namespace, service) is not None or (namespace, service) in self.former_names
+
+    def find_any(self, namespace: bytes, service: bytes) -> ServiceRoster | None:
+        """Like :meth:`find`, also for a service that has no name in DNS, such as one without a ready instance."""
+        return self.find(namespace, service) or self._absent.get((namespace, service))
 
     def find_mirror(self, namespace: bytes, service: bytes, site: str) -> ServiceRoster | None:
         """Return a service at another site if it has a ready instance there."""

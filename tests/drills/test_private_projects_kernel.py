@@ -108,6 +108,77 @@ def test_kernel_agrees_with_the_rule_and_refuses_at_once(shop, br_netfilter):
                     assert caller.call(address, port) == expected, (caller.name, address, port, verdict)
 
 
+@pytest.mark.parametrize("br_netfilter", [0, 1])
+def test_only_members_call_a_last_resort(shop, br_netfilter):
+    shop.target = replace(shop.target, private=replace(PRIVATE, shared_ports=("80/tcp", "80/udp")))
+    callers = {host: (shop.start(host, BACK), shop.start(host, BLOG, "br0")) for host in shop.hosts}
+    shop.apply()
+
+    for host, (member, stranger) in callers.items():
+        host.set_sysctl("bridge/bridge-nf-call-iptables", br_netfilter)
+        members = frozenset(caller for caller, group in shop.callers[host].items() if group == BACK)
+        host.apply(last_resorts={SERVICE: members})
+
+        assert member.call(SERVICE) == member.send(SERVICE) == "web"
+        assert stranger.call(SERVICE) == host.call(SERVICE) == REFUSED
+        assert stranger.send(SERVICE) != "web"
+        assert stranger.call(WEB) == "web"
+
+
+@pytest.mark.parametrize("br_netfilter", [0, 1])
+def test_service_address_answers_ping_while_it_has_slots(shop, br_netfilter):
+    there = shop.site.there
+    there.set_sysctl("bridge/bridge-nf-call-iptables", br_netfilter)
+    callers = [there, shop.start(there, BACK), shop.start(there, None)]
+    shop.apply()
+
+    def is_answered(caller):
+        caller.set_sysctl("ipv4/ping_group_range", "0 0")
+        with caller.inside(), socket.socket(socket.AF_INET, socket.SOCK_DGRAM, socket.IPPROTO_ICMP) as sock:
+            sock.settimeout(SILENCE_S)
+            try:
+                sock.sendto(b"\x08" + bytes(7), (SERVICE, 0))
+                return sock.recvfrom(64)[1][0] == SERVICE
+            except OSError:
+                return False
+
+    assert all(map(is_answered, callers))
+    there.apply(balancing=replace(there.plan.balancing, slots={SERVICE: {}}))
+    assert not any(map(is_answered, callers))
+
+
+@pytest.mark.parametrize("br_netfilter", [0, 1])
+def test_stand_in_gets_the_queries_with_the_source_of_the_callers_group(shop, br_netfilter):
+    here, there = shop.hosts
+    there.set_sysctl("bridge/bridge-nf-call-iptables", br_netfilter)
+    there.shell("iptables -A FORWARD -i br+ -j ACCEPT; iptables -A FORWARD -m state --state ESTABLISHED -j ACCEPT")
+    member, outsider = shop.start(there, BACK), shop.start(there, None)
+    shop.apply()
+    servers = {host: host.keep(host.open_socket(socket.SOCK_DGRAM)) for host in shop.hosts}
+    for host, server in servers.items():
+        server.bind((host.member.address, 53))
+        server.settimeout(TIMEOUT_S)
+    clients = {caller: caller.keep(caller.open_socket(socket.SOCK_DGRAM)) for caller in (member, outsider, there)}
+
+    def source_at(host, caller):
+        client = clients[caller]  # it keeps its socket, as nginx does
+        client.settimeout(TIMEOUT_S)
+        client.sendto(b"query", (there.member.address, 53))
+        _, source = servers[host].recvfrom(64)
+        servers[host].sendto(b"response", source)
+        assert client.recvfrom(64) == (b"response", (there.member.address, 53))
+        return source[0]
+
+    assert source_at(there, member).startswith("172.18.")
+    there.apply(stand_in="10.210.0.1")
+    assert [source_at(here, caller) for caller in clients] == ["10.210.1.100", "10.210.1.1", "10.210.1.255"]
+    assert member.call("10.210.0.1", 80) == REFUSED
+    there.apply(stand_in=here.member.address)
+    assert {source_at(here, caller) for caller in clients} == {there.member.address}
+    there.apply(stand_in="")
+    assert source_at(there, member).startswith("172.18.")
+
+
 def test_udp_follows_the_same_rule(shop):
     members = [shop.start(host, BACK) for host in shop.hosts]
     strangers = [shop.start(host, BLOG) for host in shop.hosts]

@@ -276,7 +276,7 @@ def test_failing_nft_leaves_the_last_slots_in_force(site, monkeypatch):
 
 
 def test_cluster_addresses_work_if_the_kernel_refuses_the_service_table(site, monkeypatch):
-    monkeypatch.setattr(service_table, "empty_table", lambda cidr: "add rule ip missing chain accept\n")
+    monkeypatch.setattr(service_table, "empty_table", lambda tunnel: "add rule ip missing chain accept\n")
 
     with pytest.raises(AssertionError, match="add rule ip missing chain accept"):
         balance(site.here, REMOTE_WEB)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Final
 
 from discovery.model import OWN_SERVICE, is_name
@@ -18,6 +18,23 @@ _REPLICATED: Final = "discovery.replicated"
 _SERVICE: Final = "com.docker.compose.service"
 _NUMBER: Final = "com.docker.compose.container-number"
 _ONE_OFF: Final = "com.docker.compose.oneoff"
+_HOOK: Final = "com.docker.compose.hook"
+_PODMAN_COMPOSE: Final = "io.podman.compose.project"
+_PODMAN_RUN_NAME: Final = re.compile(r".+_tmp\d+")
+
+
+def with_one_off_label(labels: Mapping[str, str], name: str, networks: Iterable[str]) -> Mapping[str, str]:
+    """Return a container's labels, with that of ``compose run`` if it runs once for its project in another way."""
+    if _PODMAN_COMPOSE in labels:  # it copies the labels of the first replica
+        runs_once = _PODMAN_RUN_NAME.fullmatch(name) is not None
+    elif PROJECT not in labels or _NUMBER in labels:
+        runs_once = False
+    else:
+        # Before Compose 5.5.1, only its network tells a hook from any container of an image that Compose has built.
+        is_on_own_network = any(network.startswith(f"{labels[PROJECT]}_") for network in networks)
+        has_own_service = any(label.startswith("discovery.service") for label in labels)
+        runs_once = _HOOK in labels or (is_on_own_network and not has_own_service)
+    return {**labels, _ONE_OFF: "True"} if runs_once else labels
 
 
 def is_one_off(labels: Mapping[str, str]) -> bool:

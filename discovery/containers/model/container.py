@@ -255,11 +255,12 @@ def parse_inspection(engine: str, response: Any, *, variables: bool = False) -> 
     health = _as_dict(state.get("Health") or state.get("Healthcheck"))
     labels, network = parse_labels(config.get("Labels")), _as_dict(payload.get("NetworkSettings"))
     command = _words(config.get("Entrypoint")) + _words(config.get("Cmd"))
+    networks = _networks(network, swarm=compose.SWARM_SERVICE in labels)
     return Container(
         engine=engine,
         id=id,
         name=name,
-        labels=labels,
+        labels=compose.with_one_off_label(labels, name, [each.name for each in networks]),
         status="paused" if state.get("Paused") is True and running else _as_str(state.get("Status")).lower(),
         pid=_as_int(state.get("Pid")),
         started_at=_as_str(state.get("StartedAt")) or _ZERO_TIME,
@@ -269,7 +270,7 @@ def parse_inspection(engine: str, response: Any, *, variables: bool = False) -> 
         checked_at=_checked_at(health.get("Log")),
         hostname=_as_str(config.get("Hostname")),
         network_mode=_as_str(host.get("NetworkMode")),
-        networks=_networks(network, swarm=compose.SWARM_SERVICE in labels),
+        networks=networks,
         published=_published(network.get("Ports")),
         requested=_published(host.get("PortBindings")),
         stop_signal=signal_number(_as_str(config.get("StopSignal")) or config.get("StopSignal")) or signal.SIGTERM,

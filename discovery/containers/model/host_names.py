@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 import msgspec
 from msgspec.structs import replace
 
 from discovery import limits
+from discovery.conditions import Condition
+from discovery.text import brief
 from discovery.traffic.container_names import UNKNOWN_PROJECT
 from discovery.traffic.projects import CallerGroup, ContainerService
 
 PROJECTS_FILE: Final = "projects.json"  # in the data directory
 NAMES_FILE: Final = "project-names.json"
+_CONDITION: Final = "project_names"
 NamesByEngine = dict[str, dict[str, list[str]]]
 """By the engine's URL and the name, the sources of the queries for it."""
 
@@ -73,15 +76,48 @@ def merged(services: Iterable[ContainerService]) -> tuple[ContainerService, ...]
         first = by_name.get((service.namespace, service.name), service)
         # The numbered names of replicas come last, because they can be many.
         aliases = sorted({*first.aliases, *service.aliases}, key=lambda name: (name[-1].isdigit(), name))
-        del aliases[limits.CONTAINER_ALIASES_MAX :]
-        networks = sorted({*first.networks, *service.networks})
+        hostnames = {*first.hostnames, *service.hostnames}
         by_name[service.namespace, service.name] = replace(
             first,
             is_in_project=first.is_in_project or service.is_in_project,
             aliases=tuple(aliases),
-            hostnames=tuple(name for name in aliases if name in first.hostnames + service.hostnames),
-            networks=tuple(networks[: limits.CONTAINER_NETWORKS_MAX]),
+            hostnames=tuple(name for name in aliases if name in hostnames),
+            networks=tuple(sorted({*first.networks, *service.networks})),
             is_apart=first.is_apart or service.is_apart,
             is_replicated=first.is_replicated or service.is_replicated,
         )
     return tuple(by_name[name] for name in sorted(by_name))
+
+
+def bounded(services: Sequence[ContainerService]) -> tuple[ContainerService, ...]:
+    """Return as much of a host's services as the registry takes."""
+    kept = []
+    for service in services[: limits.HOST_CONTAINER_SERVICES_MAX]:
+        aliases = service.aliases[: limits.CONTAINER_ALIASES_MAX]
+        hostnames = tuple(name for name in service.hostnames if name in aliases)
+        networks = service.networks[: limits.CONTAINER_NETWORKS_MAX]
+        kept.append(replace(service, aliases=aliases, hostnames=hostnames, networks=networks))
+    return tuple(kept)
+
+
+def exceeded_limits(services: Sequence[ContainerService], contested: Sequence[str]) -> Iterator[Condition]:
+    """Yield a condition for each limit that drops some of a host's names.
+
+    Args:
+        contested: the names of its containers that services of the cluster have too.
+    """
+    if len(services) > (limit := limits.HOST_CONTAINER_SERVICES_MAX):
+        what = f"has containers of more than {limit} services, so DNS does not know the names of all"
+        yield Condition(_CONDITION, what, "remove stopped containers, or move some to other hosts")
+    if len(contested) > (limit := limits.HOST_PROJECT_NAMES_MAX):
+        what = f"has more than {limit} containers that are named like a service, so other hosts do not know them all"
+        yield Condition(_CONDITION, what, "rename some of them", "advice")
+
+    limit = limits.CONTAINER_ALIASES_MAX
+    if lost := [f"{name} of {each.name}.{each.namespace}" for each in services for name in each.aliases[limit:]]:
+        what = f"has more than {limit} names for one service, so other hosts cannot resolve {brief(lost)}"
+        yield Condition(_CONDITION, what, "remove aliases, or spread the replicas over more hosts")
+    limit = limits.CONTAINER_NETWORKS_MAX
+    if crowded := [f"{each.name}.{each.namespace}" for each in services if len(each.networks) > limit]:
+        what = f"has {brief(crowded)} on more than {limit} networks, the last of which do not span hosts"
+        yield Condition(_CONDITION, what, "connect it to fewer networks")

@@ -13,7 +13,7 @@ from discovery.conditions import Condition
 from discovery.containers.model.host_names import HostNames
 from discovery.containers.model.overlay_files import Report, Services
 from discovery.containers.model.settings import TrackerSettings
-from discovery.model import Doubt
+from discovery.model import PortFinding
 from discovery.reserved_keys.overlay_blocks import OverlayHost, OverlayHosts
 from discovery.traffic.roles import Roles
 
@@ -57,9 +57,13 @@ class Status(msgspec.Struct, frozen=True):
 
 
 class Doubts(msgspec.Struct, frozen=True):
-    """From the process: the namespace, service and ID of each instance whose container seems to hang."""
+    """From the process: the namespace, service and ID of each instance whose container seems dead or hung."""
 
-    doubts: tuple[tuple[tuple[str, str, str], Doubt], ...] = ()
+    doubts: tuple[tuple[tuple[str, str, str], PortFinding], ...] = ()
+
+
+class Answering(msgspec.Struct, frozen=True):
+    """From the daemon: its DNS workers serve. That holds until :class:`Bye`, or the end of the connection."""
 
 
 class Bye(msgspec.Struct, frozen=True):
@@ -75,6 +79,7 @@ RECORDS: Final[tuple[type[msgspec.Struct], ...]] = (
     Report,
     Doubts,
     Status,
+    Answering,
     Bye,
 )
 """Records that are due together travel in this order."""

@@ -13,6 +13,7 @@ import msgspec
 from discovery import limits
 from discovery.conditions import Condition
 from discovery.reserved_keys.overlay_blocks import OverlayHost, OverlayHosts
+from discovery.traffic.container_meta import Unmapped
 from discovery.traffic.projects import GroupAddress, PrivateContainer
 from discovery.traffic.roles import Role
 
@@ -62,12 +63,14 @@ class BalancedService(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
     Args:
         active_host: the only host that may get its calls, or empty.
+        is_last_resort: none of the instances is ready, so only the containers of its own project may call it.
     """
 
     namespace: str
     name: str
     ports: dict[str, tuple[Backend, ...]] = {}
     active_host: str = ""
+    is_last_resort: bool = False
 
     def backends(self) -> list[Backend]:
         """Return the instances of all ports."""
@@ -111,6 +114,7 @@ class ClusterAddress(msgspec.Struct, frozen=True):
         instances: the namespace, service and id of each instance that the address is for.
         private: who else may call it, if it is in a private project.
         role: that of this host in its project and service.
+        unmapped: why it has no address.
     """
 
     started_at: str
@@ -119,6 +123,7 @@ class ClusterAddress(msgspec.Struct, frozen=True):
     instances: tuple[tuple[str, str, str], ...] = ()
     private: PrivateContainer | None = None
     role: Role = "active"
+    unmapped: Unmapped | None = None
 
 
 class Report(msgspec.Struct, frozen=True):
@@ -129,7 +134,7 @@ class Report(msgspec.Struct, frozen=True):
         containers: by full id. The daemon does not get them.
         services_version, services_revision: those of the installed :class:`Services`.
         silent_peers: the names of the hosts from which the tunnel gets no response.
-        group_addresses: the source addresses of its projects' calls.
+        group_addresses: the source addresses of its calls through the tunnel.
     """
 
     block: str = ""

@@ -55,7 +55,7 @@ def network_names(networks: Iterable[Network]) -> tuple[str, ...]:
     for network in networks:
         is_plain = network.name.isprintable() and "," not in network.name and len(network.name) <= _NETWORK_CHARS_MAX
         names.append(network.name if is_plain else environments.shortened("network", network.name))
-    return tuple(sorted(names)[: limits.CONTAINER_NETWORKS_MAX])
+    return tuple(sorted(names))
 
 
 def _names(container: Container) -> set[str]:
@@ -78,7 +78,7 @@ def group_of(inspected: Inspected) -> CallerGroup | None:
         network = inspected.network(attached.name)
         if network is not None and network.has_icc:
             allowing_calls.append(attached)
-    return CallerGroup(member[0], network_names(allowing_calls))
+    return CallerGroup(member[0], network_names(allowing_calls)[: limits.CONTAINER_NETWORKS_MAX])
 
 
 def query_sources(

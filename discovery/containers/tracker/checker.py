@@ -4,7 +4,7 @@ The tracker probes because it may be the only one that can reach a container, an
 with the container's own health. A claim is held back until its checks have results. An instance therefore never appears
 unchecked, and a restarted tracker adopts a registration without changing its status. After that first result, a check
 changes only when it reaches its threshold of consecutive successes or failures. A single failure only makes the
-instance suspect (:mod:`.hangs`).
+instance suspect (:mod:`.ports`).
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ from typing import Final
 from discovery.client.async_http import AsyncClient
 from discovery.client.servers import to_list
 from discovery.containers.link import API_SOCKET, LINK_SOCKET, Link
-from discovery.containers.model.messages import Doubts, Greeting, Status
+from discovery.containers.model.messages import Answering, Doubts, Greeting, Status
 
 logger: Final = logging.getLogger(__name__)
 
@@ -31,6 +31,7 @@ class Daemon:
         greeting: the first one. The process starts from it.
         on_greeting: called for each one with the same settings, as after a restart of the daemon.
         is_greeted: whether such a daemon is connected now.
+        is_answering: whether it serves DNS now. ``on_answering`` is called when that changes.
     """
 
     def __init__(self, directory: Path, on_new_settings: Callable[[], None]) -> None:
@@ -42,7 +43,16 @@ class Daemon:
         self._on_new_settings = on_new_settings
         self.on_greeting: Callable[[], None] = lambda: None
         self.is_greeted = False
+        self.is_answering = False
+        self.on_answering: Callable[[], None] = lambda: None
         self.link.on(Greeting, self._greeted)
+        self.link.on(Answering, lambda _: self.set_answering(True))
+
+    def set_answering(self, is_answering: bool) -> None:
+        """Note whether it serves DNS."""
+        if is_answering != self.is_answering:
+            self.is_answering = is_answering
+            self.on_answering()
 
     def _greeted(self, greeting: Greeting) -> None:
         self.client.token = greeting.token
@@ -67,6 +77,7 @@ class Daemon:
                 logger.warning(
                     "cannot reach the daemon; start it or, if it is an older release, run: discovery upgrade"
                 )
+            self.set_answering(False)
             # These two say how things are now, so a daemon that returns must not get old ones.
             self.is_greeted = False
             self.link.withdraw(Status)

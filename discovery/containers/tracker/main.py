@@ -29,10 +29,10 @@ from discovery.containers.model.messages import Bye, Status
 from discovery.containers.model.selection import Sources
 from discovery.containers.model.settings import TrackerSettings
 from discovery.containers.tracker.daemon import Daemon
-from discovery.containers.tracker.hangs import HangWatch
 from discovery.containers.tracker.inventory import Inventory
 from discovery.containers.tracker.name_watcher import NameBoard, NameWatcher
 from discovery.containers.tracker.plan import ClaimSink
+from discovery.containers.tracker.ports import ContainerPorts
 from discovery.containers.tracker.reconciler import Reconciler, backoff_s
 from discovery.containers.tracker.registrar import REGISTRY_ERRORS
 from discovery.containers.tracker.resolver_watcher import ResolverWatcher
@@ -41,6 +41,7 @@ from discovery.containers.tracker.telemetry import Telemetry
 from discovery.containers.tracker.watcher import EngineWatcher
 from discovery.system import listener, process, resources
 from discovery.system.tasks import wait_for_event
+from discovery.traffic import container_meta
 from discovery.traffic.hosts import OVERLAY_INTERFACE
 
 logger: Final = logging.getLogger(__name__)
@@ -57,6 +58,10 @@ ABANDONED: Final = conditions.Condition(
 )
 
 
+Describe = Callable[[Container], dict[str, str]]
+"""Returns what the tracker has observed of a running container, as metadata."""
+
+
 class Network(Protocol):
     """The part of a container process that writes the kernel's rules.
 
@@ -70,8 +75,11 @@ class Network(Protocol):
     @property
     def sink(self) -> ClaimSink: ...
 
-    def follow(self, watcher: EngineWatcher, on_rules: Callable[[], None]) -> None:
+    def follow(self, watcher: EngineWatcher, on_rules: Callable[[], None], describe: Describe) -> None:
         """Give an engine's containers their rules, and call ``on_rules`` when more of them have those."""
+
+    def describe_again(self, container: str) -> None:
+        """Register the current description of a container."""
 
     def has_rules(self, container: Container) -> bool:
         """Return whether a container need not wait for its rules."""
@@ -135,9 +143,10 @@ class Tracker:
                 self._network = make_network(daemon, options, self._reconciler, self._tasks)
         self._resolvers: list[ResolverWatcher] = []
         self._watchers = [self._create_watcher(url, options) for url in settings.engines]
-        self._hangs = HangWatch(
+        self._ports = ContainerPorts(
             visible=lambda: chain.from_iterable(watcher.visible() for watcher in self._watchers),
             failing=lambda: chain.from_iterable(watcher.checker.failing() for watcher in self._watchers),
+            on_change=self._network.describe_again if self._network else lambda _: None,
         )
 
     def _create_watcher(self, url: str, options: desired.Options) -> EngineWatcher:
@@ -148,21 +157,30 @@ class Tracker:
         watcher = EngineWatcher(inventory, sink, options, self._telemetry, self._tasks, self._on_resync)
         if self._board is not None:
             settings = self._settings
-            self._resolvers.append(ResolverWatcher(inventory, self._tasks, settings.dns_listen, settings.host_address))
+            flaws = ResolverWatcher(inventory, self._tasks, settings.dns_listen, settings.host_address)
+            self._resolvers.append(flaws)
             if network is None:
                 names = NameWatcher(inventory, self._board, options)
             else:
                 names = NameWatcher(inventory, self._board, options, network.has_rules, network.roles)
-                network.follow(watcher, names.wake)
+                network.follow(watcher, names.wake, partial(self._describe, watcher, flaws))
             self._tasks.spawn("names", names.run())
         return watcher
+
+    def _describe(self, watcher: EngineWatcher, flaws: ResolverWatcher, container: Container) -> dict[str, str]:
+        meta: dict[str, str] = {container_meta.DNS_FLAW: dict(flaws.flaws()).get(container.name, "")}
+        has_own_sockets = watcher.is_visible(container.id) and container.network_mode != "host"
+        ports = self._ports.accepting(container.pid) if has_own_sockets else None
+        if ports is not None:
+            meta[container_meta.LISTENING] = container_meta.listening_text(ports)
+        return meta
 
     async def run(self, stop: asyncio.Event) -> None:
         """Run until ``stop`` is set."""
         jobs = [self._tasks.wait_for_failure, self._reconciler.run_heartbeats, self._sweep]
         jobs += [watcher.inventory.run for watcher in self._watchers]
         if self._daemon is not None:
-            jobs += [partial(self._report, self._daemon), partial(self._hangs.run, self._daemon.link.send)]
+            jobs += [partial(self._report, self._daemon), partial(self._ports.run, self._daemon.link.send)]
 
         async with self._client, contextlib.AsyncExitStack() as stack:
             for watcher in self._watchers:
@@ -182,6 +200,7 @@ class Tracker:
         logger.info("tracker stopped; registrations remain until their leases expire or a tracker restarts")
 
     async def _answer_bye(self, daemon: Daemon) -> None:
+        daemon.set_answering(False)
         await self._reconciler.renew_last()
         await self._finish_adoption()
         daemon.link.send(Bye())
@@ -209,7 +228,7 @@ class Tracker:
             self._reconciler.hurry()
             await _poll(self._has_current_addresses, asyncio.get_running_loop().time() + ADOPTION_S_MAX)
             while not self._daemon_returned.is_set():
-                own = [*self._telemetry.conditions(), *self._hangs.conditions(), *resources.conditions()]
+                own = [*self._telemetry.conditions(), *self._ports.conditions(), *resources.conditions()]
                 if daemon.is_greeted and (own or self._swept_engines):
                     flaws = (flaw for watcher in self._resolvers for flaw in watcher.flaws())
                     raised = [*own, *self._network_conditions(), *self._advice, *resolvers.conditions(flaws)]

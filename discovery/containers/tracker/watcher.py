@@ -206,8 +206,12 @@ class EngineWatcher(Reader):
     def visible(self) -> Iterator[tuple[int, Sequence[Claim]]]:
         """Yield the pid and the claims of each registered container whose pid is valid here."""
         for id, (claims, _) in self.checker.claims.items():
-            if id in self._watches:
+            if self.is_visible(id):
                 yield self.running[id].pid, claims
+
+    def is_visible(self, id: str) -> bool:
+        """Return whether a running container's pid is valid here."""
+        return id in self._watches
 
     def has_exited(self, container: Container) -> bool:
         """Return whether the kernel has reported the exit of a container that may still be in ``running``."""

@@ -33,6 +33,7 @@ from discovery.reserved_keys.overlay_blocks import Table
 from discovery.reserved_keys.service_addresses import AddressRecord
 from discovery.store import Store
 from discovery.traffic import balancing
+from discovery.traffic.reach import block_of
 from discovery.traffic.subnet_users import SubnetUsers
 
 ACTOR: Final = "service addresses"
@@ -214,12 +215,12 @@ class AddressAllocator(LeaderLoop):
             record = service_addresses.find(store.key, *service)
             need = need_of(store, service, "" if record is None else record.obstacle, self._inner_subnets)
             self._subnet_users.note(service, need.addresses)
-            if record is None or service_addresses.block_of(record.address) not in usable:  # as in another range
+            if record is None or block_of(record.address) not in usable:  # as in another range
                 writes.set(key, None)
                 if need.is_in_use and not need.obstacle:
                     new.append(service)
                 continue
-            blocks.add(service_addresses.block_of(record.address))
+            blocks.add(block_of(record.address))
             revised = revise(record, need, now_s, is_sweep=self._is_sweep)
             if revised is None:
                 releases.append(address_release.release(key, store.index_of_key(key), record.address, now_s))

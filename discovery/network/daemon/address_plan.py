@@ -17,7 +17,7 @@ from discovery.model import DEFAULTS_SERVICE, Change, Instance, KeyRecord
 from discovery.naming import sites
 from discovery.reserved_keys import service_addresses, sync_keys
 from discovery.store import Store
-from discovery.traffic import balancing, health, marks, reach, selection
+from discovery.traffic import balancing, health, marks, projects, reach, selection
 from discovery.traffic.selection import Position
 from discovery.traffic.subnet_users import SubnetUsers
 
@@ -45,6 +45,18 @@ def candidates(store: Store, namespace: str, name: str) -> list[Instance]:
 
     order = selection.failover_order(settings.failover, store.service_sites(namespace, name), store.stale_sites)
     return next(filter(None, map(ready_at, order)), [])
+
+
+def last_resorts(store: Store, namespace: str, name: str) -> list[Instance]:
+    """Return the instances that get the calls of their own project if the service has no :func:`candidates`."""
+    record = store.service(namespace, name)
+    has_sole_host = record is not None and bool(record.spec.sole_host)
+    specs = (each.spec for each in store.instances(namespace, name).values())
+    return [
+        spec
+        for spec in specs
+        if projects.is_last_resort(spec.status, spec.priority, dict(spec.meta), has_sole_host=has_sole_host)
+    ]
 
 
 def service_of(change: Change) -> Service | None:
@@ -189,10 +201,16 @@ class AddressPlan:
         record = store.service(*service)
         active_host = "" if record is None else record.spec.sole_host
         for entry in previous:
-            for port in entry.ports.keys() - ports.keys():
+            for port in () if entry.is_last_resort else entry.ports.keys() - ports.keys():
                 last = (each for each in entry.ports[port] if each.id not in ended and active_host in ("", each.host))
                 ports[port] = tuple(self._kept(store, service, port, last, now_s < grace_ends_s))
         entry = BalancedService(*service, dict(_without_lapsed(ports, now_s)), active_host)
+        if not published and not entry.ports and (unready := last_resorts(store, *service)):
+            published = specs = unready
+            if now_s < self._restore_ends_s:
+                specs = _without_revived(store, specs, previous)
+            ports = self._selected(store, service, specs)
+            entry = BalancedService(*service, dict(_without_lapsed(ports, now_s)), active_host, is_last_resort=True)
 
         if len(specs) < len(published) or any(backend.unconfirmed_s is not None for backend in entry.backends()):
             self.in_doubt[service] = grace_ends_s

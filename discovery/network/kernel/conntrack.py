@@ -16,12 +16,13 @@ from ipaddress import IPv4Network
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from discovery.config.upstreams import DNS_PORT
 from discovery.network.kernel.nftables import NETLINK_NETFILTER
 from discovery.network.model import access
 from discovery.network.model.plan import KernelPlan, destinations, gateway
-from discovery.reserved_keys.service_addresses import block_of
 from discovery.system import netlink
 from discovery.traffic import reach
+from discovery.traffic.reach import block_of
 
 _CT_NEW, _CT_GET, _CT_DELETE = 0x100, 0x101, 0x102  # linux/netfilter/nfnetlink_conntrack.h
 _ORIGINAL, _REPLY, _PROTOCOL_INFO, _FILTER = 1, 2, 4, 25
@@ -78,6 +79,15 @@ def forget_unidentified_flows(plan: KernelPlan) -> None:
     _forget(plan, _reply_filter(_DESTINATION, access.source(plan.tunnel.own, access.UNIDENTIFIED)))
 
 
+def forget_queries(plan: KernelPlan) -> None:
+    """Lead the resolvers that keep their UDP socket, as nginx does, to the current name server. Raises OSError."""
+    address = plan.tunnel.own.address
+    for original, flow in list(_flows(IPv4Network(address), b"")):
+        is_query = flow.called == address and flow.movable_port == (DNS_PORT, "udp")
+        if is_query and flow.reached != (plan.stand_in or address):
+            _delete(original)
+
+
 def removed_destinations(before: KernelPlan, after: KernelPlan) -> set[str] | None:
     """Return where the flows lead that a change makes stale, apart from its slots. ``None`` stands for anywhere."""
     has_lost_peer = not {peer.block for peer in before.tunnel.peers} <= {peer.block for peer in after.tunnel.peers}
@@ -110,10 +120,14 @@ def _forget(plan: KernelPlan, dump_filter: bytes, moved: Collection[str] = ()) -
     is_stale = cache(staleness(plan, moved))
     for original, flow in flows:
         if is_stale(flow):
-            body = _IPV4 + netlink.attribute(_ORIGINAL | _NESTED, original)
-            with contextlib.suppress(FileNotFoundError):  # it has just expired
-                netlink.change(NETLINK_NETFILTER, netlink.message(_CT_DELETE, body))
+            _delete(original)
     return {flow.called for _, flow in flows}
+
+
+def _delete(original: bytes) -> None:
+    body = _IPV4 + netlink.attribute(_ORIGINAL | _NESTED, original)
+    with contextlib.suppress(FileNotFoundError):  # it has just expired
+        netlink.change(NETLINK_NETFILTER, netlink.message(_CT_DELETE, body))
 
 
 def staleness(plan: KernelPlan, moved: Collection[str] = ()) -> Callable[[Flow], bool]:
@@ -163,7 +177,7 @@ def _flows(cidr: IPv4Network, dump_filter: bytes) -> Iterator[tuple[bytes, Flow]
     """Yield each flow that may lead into a range, after the tuple by which the kernel knows it."""
     destination = netlink.attribute(_DESTINATION, cidr.network_address.packed)
     unknown_bytes = 4 - cidr.prefixlen // 8
-    common_start = destination[:-unknown_bytes]
+    common_start = destination[: len(destination) - unknown_bytes]
     for data in netlink.request(NETLINK_NETFILTER, _CT_GET, _IPV4 + dump_filter):
         for kind, payload in netlink.messages(data):
             # Most flows need no parsing. One that is closed gives way to the next connection by itself.

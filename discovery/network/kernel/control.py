@@ -168,6 +168,7 @@ class Kernel:
         self._active_hosts: Mapping[str, str] = {}  # for which the flows were last searched
         self._dropped_in_table = 0  # the part of dropped_calls that the installed counters show
         self._range = ""
+        self._empty_service_table = ""
         self._contents: object = None  # of the tables after the last change
         self._generation: int | None = None  # that of nftables, unless another program has changed it since the check
         self._link: object = None  # the result of _describe_link after the last change
@@ -179,9 +180,10 @@ class Kernel:
             state: observed before the plan's containers were last known to run.
         """
         before, self._plan = self._plan, None
-        if plan.tunnel.range != self._range:
+        empty_service_table = service_table.empty_table(plan.tunnel)
+        if empty_service_table != self._empty_service_table:  # the host has another range or block
             before = self._balancing = None
-        self._range = plan.tunnel.range
+        self._range, self._empty_service_table = plan.tunnel.range, empty_service_table
         generation = nftables.generation()
         if before is None or generation is None or generation != self._generation:
             self._generation = generation
@@ -203,6 +205,8 @@ class Kernel:
         has_new_callers = before is None or not plan.access.sources.items() <= before.access.sources.items()
         if port_commands or has_new_callers:
             conntrack.forget_unidentified_flows(plan)
+        if before is None or before.stand_in != plan.stand_in:
+            conntrack.forget_queries(plan)
 
         if self._link != _describe_link(plan.tunnel, state):
             _batch("ip", links.link_commands(plan.tunnel, state))
@@ -281,7 +285,7 @@ class Kernel:
             return difference.removed_destinations
         start = ""
         if not before:
-            start, self._slot_counts = service_table.empty_table(self._range), set()
+            start, self._slot_counts = self._empty_service_table, set()
         remaining_s = None if wanted.valid_until_s is None else wanted.valid_until_s - time.time()
         self._commit("".join([start, *difference.commands(self._slot_counts), service_table.validity(remaining_s)]))
         self._slot_counts |= difference.sizes

@@ -46,6 +46,7 @@ table ip discovery_overlay {
     map by_bridge { type ifname . ipv4_addr : ipv4_addr; }
     map by_port { type ipv4_addr . inet_proto . inet_service : ipv4_addr; }
     map by_address { type ipv4_addr : ipv4_addr; }
+    map stand_in { type ipv4_addr : ipv4_addr; }
 
     # The first three have bridge addresses.
     set private { type ipv4_addr; }
@@ -54,6 +55,8 @@ table ip discovery_overlay {
     set private_cluster_addresses { type ipv4_addr; }
     set private_blocks { type ipv4_addr; }
     set namesakes { type ifname . ipv4_addr . ipv4_addr; }
+    set last_resorts { type ipv4_addr; }
+    set members { type ifname . ipv4_addr . ipv4_addr; }
     map sources { type ifname . ipv4_addr : ipv4_addr; }
     map local_callers { type ifname . ipv4_addr : verdict; }
     map remote_callers { type ipv4_addr : verdict; }
@@ -61,6 +64,8 @@ table ip discovery_overlay {
     # Calls come only from peers and from this host's containers.
     chain guard {
         ct original ip daddr $range goto guard_call
+        # A query for this host's name server, on its way to a stand-in or back.
+        ct original ip daddr $address ct reply ip saddr $range meta l4proto $dns ct original proto-dst 53 accept
         iifname $link drop
         ip daddr $range drop
     }
@@ -76,6 +81,7 @@ table ip discovery_overlay {
 
     chain translate_forwarded {
         type nat hook prerouting priority -110
+        meta l4proto $dns th dport 53 jump translate_query
         ip daddr $block dnat to iifname . ip daddr map @by_bridge
         # A refused call stays untranslated, because br_netfilter would not translate its reset back.
         ip daddr . meta l4proto . th dport @ports goto translate
@@ -87,7 +93,12 @@ table ip discovery_overlay {
     }
     chain translate_own {
         type nat hook output priority -110
+        meta l4proto $dns th dport 53 dnat to ip daddr map @stand_in
         ip daddr $block goto translate
+    }
+    chain translate_query {
+        iifname $link ip daddr $gateway dnat to $address
+        meta iifkind "bridge" iifname != @closed_bridges dnat to ip daddr map @stand_in
     }
     chain translate {
         meta l4proto { tcp, udp, sctp } dnat to ip daddr . meta l4proto . th dport map @by_port
@@ -99,6 +110,7 @@ table ip discovery_overlay {
         type nat hook postrouting priority 90
         ct original ip daddr $range meta mark & $allowed != 0 counter name "passed"
         oifname $link ip daddr & 255.255.255.0 @private_blocks ip daddr & 0.0.0.255 != 0.0.0.1 goto name_caller
+        oifname $link ct original ip daddr $address goto name_caller
         oifname $link snat to $gateway
         ct original ip daddr $block ip saddr & 255.255.255.0 != @peer_blocks ct status dnat snat to $gateway
         ct original ip daddr & 255.255.255.0 @service_blocks goto translate_service_source
@@ -128,6 +140,8 @@ table ip discovery_overlay {
         type filter hook input priority -10
         udp dport $port goto tunnel_packet
         jump guard
+        # A query for which this host is the stand-in. No other call is translated in this way.
+        iifname $link ct original ip daddr $gateway ip daddr $address accept
         iifname $link ct direction original goto refuse
     }
     chain tunnel_packet {
@@ -141,6 +155,7 @@ table ip discovery_overlay {
     }
     chain own_call {
         ip daddr $gateway accept
+        ct original ip daddr @last_resorts ct state new goto refuse
         ip daddr & 255.255.255.0 @peer_blocks accept
         ct original ip daddr . ip daddr @translations meta mark set meta mark | $to_target accept
         ct original ip daddr & 255.255.255.0 @service_blocks ip daddr != @inner_subnets accept
@@ -171,6 +186,7 @@ table ip discovery_overlay {
         ct direction reply goto allow
         ct state related goto allow
         iifname . ip saddr . ct original ip daddr @namesakes goto refuse_translated
+        ct original ip daddr @last_resorts jump last_resort_call
         iifname != $link ip daddr & 255.255.255.0 @peer_blocks goto allow
         # The host's firewall decides about a call to a machine outside the overlay, as if it were made directly.
         ct original ip daddr & 255.255.255.0 @service_blocks ip daddr != @inner_subnets accept
@@ -184,6 +200,10 @@ table ip discovery_overlay {
         # Without the mark, the engine's own rules decide.
         iifname != $link ct original ip daddr @unisolated accept
         goto refuse
+    }
+    chain last_resort_call {
+        meta l4proto tcp ct state established return
+        iifname . ip saddr . ct original ip daddr != @members goto refuse_translated
     }
     # This sees the final destination, so it also covers the calls to a service address.
     chain private_call {
@@ -232,6 +252,7 @@ table bridge discovery_overlay {
     chain unknown_callers {
         type filter hook prerouting priority -300
         iifgroup 0 ip daddr $range meta mark set meta mark | $unknown_port
+        iifgroup 0 ip daddr $address meta l4proto $dns th dport 53 meta mark set meta mark | $unknown_port
     }
 }
 """)
@@ -303,6 +324,7 @@ def _frame(plan: KernelPlan) -> str:
         underlay=_quoted(tunnel.underlay),
         port=PORT,
         vni=VNI,
+        dns="{ tcp, udp }",
         mss=tunnel.mss,
         allowed=ALLOWED_MARK,
         to_target=TO_TARGET_MARK,
@@ -318,6 +340,8 @@ def _elements(plan: KernelPlan) -> Iterator[tuple[str, str]]:
     for peer in plan.tunnel.peers:
         yield "peers", peer.address
         yield "peer_blocks", str(IPv4Network(peer.block).network_address)
+    if plan.stand_in:
+        yield "stand_in", f"{plan.tunnel.own.address} : {plan.stand_in}"
     for bridge in plan.closed_bridges:
         yield "closed_bridges", _quoted(bridge)
     for block in plan.services.blocks:
@@ -364,6 +388,9 @@ def _access_elements(plan: KernelPlan, chains: Mapping[frozenset[str], str]) -> 
         yield "open_to_all", address
     for caller, address in plan.namesakes:
         yield "namesakes", f"{_quoted(caller.bridge)} . {caller.address} . {address}"
+    for address, members in plan.last_resorts.items():
+        yield "last_resorts", address
+        yield from (("members", f"{_quoted(each.bridge)} . {each.address} . {address}") for each in members)
 
     for address, target in plan.targets.items():
         if target.private is not None:

@@ -6,6 +6,7 @@ chains, so a change costs the same however many there are. What stays untranslat
 The map ``sizes`` leads from a port with three slots to the chain ``pick_3``. That goes to one of ``slot_0`` to
 ``slot_2`` at random, which each have a map. nftables 0.9.8 would refuse one map with the slot in its key.
 The maps whose names begin with ``any_`` do the same for the other ports of private containers.
+This host answers a ping to the addresses in ``served``, which have slots.
 The set ``called`` has the service addresses that may have flows. The others change without a search for those.
 """
 
@@ -17,13 +18,13 @@ from collections.abc import Iterator, Mapping
 from string import Template
 from typing import Final
 
-from discovery.network.model.plan import ANY_PORT, Slots, destinations
+from discovery.network.model.plan import ANY_PORT, Slots, Tunnel, destinations, gateway
 
 TABLE: Final = "discovery_services"
 _IN: Final = f"ip {TABLE}"
 _KEY: Final = "ip daddr . meta l4proto . th dport"
 _KEY_TYPE: Final = "ipv4_addr . inet_proto . inet_service"
-_FIXED_RULES: Final = 5
+_FIXED_RULES: Final = 6
 _RULES_PER_SIZE: Final = 2
 _RULES_PER_SLOT: Final = 2
 
@@ -33,6 +34,7 @@ delete table ip $table
 table ip $table {
     set valid { type inet_proto; flags timeout; }
     set called { type ipv4_addr; flags dynamic; }
+    set served { type ipv4_addr; }
     map sizes { type $key_type : verdict; }
     map any_sizes { type ipv4_addr : verdict; }
 
@@ -46,6 +48,7 @@ table ip $table {
         ip daddr $range goto balance
     }
     chain balance {
+        icmp type echo-request ip daddr @served dnat to $gateway
         # Another instance would not know the connection that such a packet continues.
         tcp flags & (syn | ack) != syn return
         meta l4proto @valid $key vmap @sizes
@@ -55,9 +58,10 @@ table ip $table {
 """)
 
 
-def empty_table(cidr: str) -> str:
+def empty_table(tunnel: Tunnel) -> str:
     """Return the commands that replace the table with one without services."""
-    return _EMPTY_TABLE.substitute(table=TABLE, range=cidr, key=_KEY, key_type=_KEY_TYPE)
+    values = {"range": tunnel.range, "gateway": gateway(tunnel.own)}
+    return _EMPTY_TABLE.substitute(values, table=TABLE, key=_KEY, key_type=_KEY_TYPE)
 
 
 def rule_count(sizes: set[int]) -> int:
@@ -91,6 +95,8 @@ class Difference:
         changed = [address for address, slots in after.items() if before.get(address) is not slots]
         for address in sorted([*changed, *(before.keys() - after.keys())]):
             old, new = before.get(address, {}), after.get(address, {})
+            if bool(old) != bool(new):
+                (self._added if new else self._deleted)["served"].append(address)
             for port in sorted(old.keys() | new.keys()):
                 number, protocol = port
                 maps, key = ("any_", address) if port == ANY_PORT else ("", f"{address} . {protocol} . {number}")

@@ -6,7 +6,7 @@ of these sources in the caller's block:
 - ``.1``: a container outside the projects. A host without private projects uses it for all its calls.
 - ``.255``: the host itself.
 - ``.0``: a container that its host has not identified yet. Its calls to private ports wait, instead of failing.
-- an address from the ledger: a group of a project's containers.
+- an address from the ledger: a group of a project's containers, or one replica (:mod:`.sources`).
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ import msgspec
 from discovery.network.model.ledger import Ledger
 from discovery.network.model.targets import Caller, Target
 from discovery.reserved_keys.overlay_blocks import OverlayHost
-from discovery.reserved_keys.service_addresses import block_of
 from discovery.syntax.inputs import IPV4
 from discovery.traffic.projects import CallerGroup, GroupAddress, Opening
+from discovery.traffic.reach import block_of
 
 UNIDENTIFIED, OUTSIDER, HOST = 0, 1, 255
 _GROUP_START: Final = "{"  # of an ID in the ledger; that of a container is hexadecimal
@@ -68,12 +68,15 @@ def plan_access(
     targets: Collection[Target],
     callers: Mapping[Caller, CallerGroup | None],
     openings: Collection[Opening],
+    own_sources: Mapping[Caller, str] = {},
 ) -> Access:
     """Return the rules for this host.
 
     Args:
-        own, peers: with their group addresses.
+        own: with the addresses of its groups alone.
+        peers: with all their source addresses.
         callers: this host's running containers. One outside the projects has no group.
+        own_sources: the callers that use their own cluster address.
     """
 
     @cache
@@ -96,9 +99,10 @@ def plan_access(
         remote[source(peer, OUTSIDER)] = remote[source(peer, HOST)] = frozenset()
 
     address_of: dict[CallerGroup | None, str] = {each.group: each.address for each in own.group_addresses}
+    sources = {caller: address_of.get(group, source(own, OUTSIDER)) for caller, group in callers.items()}
     return Access(
         local={caller: reached_by(group) for caller, group in callers.items()},
         remote=remote,
-        sources={caller: address_of.get(group, source(own, OUTSIDER)) for caller, group in callers.items()},
+        sources=sources | dict(own_sources),
         open_to_all=reached_by(None),
     )

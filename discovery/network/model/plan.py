@@ -99,6 +99,8 @@ class KernelPlan(msgspec.Struct, frozen=True):
         closed_bridges: those from which no cluster address can be called.
         namesakes: each container of a project that is apart, with each service address of the other project of that
             name. It must not reach even the ports that are open to all, because it takes them for its own.
+        last_resorts: the service addresses that lead to unready instances, each with the callers that may use it.
+        stand_in: the address that gets the queries for this host's name server, or empty.
     """
 
     tunnel: Tunnel
@@ -108,6 +110,8 @@ class KernelPlan(msgspec.Struct, frozen=True):
     balancing: Balancing = Balancing()
     access: Access = Access()
     namesakes: frozenset[tuple[Caller, str]] = frozenset()
+    last_resorts: Mapping[str, frozenset[Caller]] = {}
+    stand_in: str = ""
 
     def translations(self) -> set[tuple[str, str]]:
         """Return each cluster address and each service address with each bridge address that it may lead to."""

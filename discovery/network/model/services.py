@@ -16,9 +16,9 @@ from discovery.network.model.host import HostState
 from discovery.network.model.plan import ANY_PORT, Balancing, ServiceRules, Slots, Tunnel
 from discovery.network.model.targets import Target
 from discovery.reserved_keys.overlay_blocks import OverlayHost
-from discovery.reserved_keys.service_addresses import block_of
 from discovery.syntax.inputs import IPV4
 from discovery.traffic import balancing, reach
+from discovery.traffic.reach import block_of
 from discovery.traffic.subnet_users import SubnetUsers
 
 
@@ -47,6 +47,7 @@ class Planner:
         self._addresses: dict[tuple[str, str], list[str]] = {}  # by namespace and name; a restore can leave two
         self._slots: dict[str, Slots] = {}
         self._active_hosts: dict[str, str] = {}  # by service address
+        self.last_resorts: dict[str, str] = {}  # the namespace of each address that only its own project may call
         self._subnet_users: SubnetUsers[str] = SubnetUsers()
         self._unconfirmed_s: dict[str, list[float]] = {}  # by service address, the times of its unconfirmed instances
 
@@ -111,6 +112,9 @@ class Planner:
         self._services = services
         for address in changed:
             self._unconfirmed_s.pop(address, None)
+            self.last_resorts.pop(address, None)
+            if address in services and services[address].is_last_resort:
+                self.last_resorts[address] = services[address].namespace
             backends = services[address].backends() if address in services else []
             self._subnet_users.note(address, (backend.address for backend in backends))
             if times := [backend.unconfirmed_s for backend in backends if backend.unconfirmed_s is not None]:
@@ -197,8 +201,7 @@ def _destination(
         target = targets[address]
         if (service.namespace, service.name, backend.id) not in target.instances:
             return ""
-        serves_any_port = port == ANY_PORT and target.private is not None
-        return target.attachments[0].address if serves_any_port else target.ports.get(port, "")
+        return target.ports.get(port, "" if target.private is None else target.attachments[0].address)
     if reach.is_within(address, balancing.NOT_REMOTE) or reach.is_within(address, surroundings.inner_subnets):
         return ""
     return "" if address in surroundings.dead_addresses else address

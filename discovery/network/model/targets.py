@@ -17,6 +17,7 @@ from discovery.containers.model.selection import select_services
 from discovery.model import Port
 from discovery.network.model.host import Link, bridge_to
 from discovery.reserved_keys.agents import is_loopback
+from discovery.traffic.container_meta import Unmapped
 from discovery.traffic.projects import CallerGroup, PrivateContainer
 
 
@@ -54,23 +55,27 @@ class Target(msgspec.Struct, frozen=True):
     private: PrivateContainer | None = None
 
 
-def target_of(inspected: Inspected, options: Options, bridges: list[Link]) -> Target | None:
-    """Return the target for a container, or ``None`` if it stays out of the overlay."""
+def target_of(inspected: Inspected, options: Options, bridges: list[Link]) -> Target | Unmapped | None:
+    """Return the target for a container, or why it stays out of the overlay. One without services has neither."""
     container = inspected.container
     specs = select_services(container, options.sources, options.namespace).specs
     if not all(spec.overlay for spec in specs):
-        return None
+        return "label_overlay"
 
     attachments: dict[str, Attachment] = {}
     ports: dict[tuple[int, str], str] = {}
     instances = []
+    reason = None
     for spec in specs:
-        if found := _attachments(inspected, spec, options, bridges):
+        found = _attachments(inspected, spec, options, bridges)
+        if isinstance(found, str):
+            reason = found
+        else:
             attachments |= {each.bridge: each for each in found}
             ports |= {(port.port, port.protocol): found[0].address for port in open_ports(container, spec)}
             instances.append((spec.namespace, spec.service, spec.id or container.short_id))
     if not instances:
-        return None
+        return reason
     private = private_container(inspected, specs) if options.sources.private_projects else None
     if private is not None:
         first = next(iter(attachments.values())).address
@@ -125,23 +130,33 @@ def _texts(ports: Sequence[Port]) -> tuple[str, ...]:
     return tuple(f"{number}/{protocol}" for number, protocol in sorted({(each.port, each.protocol) for each in ports}))
 
 
-def _attachments(inspected: Inspected, spec: ServiceSpec, options: Options, bridges: list[Link]) -> list[Attachment]:
-    """Return those of a service's registered addresses that can be mapped."""
-    endpoint = resolve_endpoint(inspected.container, spec, options.address)
-    has_chosen_address = bool(spec.addresses or spec.address_mode)
-    if has_chosen_address or not isinstance(endpoint, Endpoint):
-        return []
+def _attachments(
+    inspected: Inspected, spec: ServiceSpec, options: Options, bridges: list[Link]
+) -> list[Attachment] | Unmapped:
+    """Return those of a service's registered addresses that can be mapped, or why none can."""
+    container = inspected.container
+    if container.network_mode == "host" and not spec.addresses:
+        return "host_network"
+    if spec.addresses or spec.address_mode:
+        return "label_address"
+    endpoint = resolve_endpoint(container, spec, options.address)
+    registered = endpoint.addresses if isinstance(endpoint, Endpoint) else ()
+    networks = {each.ipv4: inspected.network(each.name) for each in container.networks}
+    ipv4 = [address for address in registered if address in networks]
+    if not ipv4:
+        return "no_ipv4"
 
-    networks = {each.ipv4: inspected.network(each.name) for each in inspected.container.networks}
     attachments = []
-    for address in endpoint.addresses:
-        network = networks.get(address)
+    for address in ipv4:
+        network = networks[address]
         if network is None or network.is_internal:
             continue
         bridge = bridge_to(bridges, address)
         if network.driver != "bridge" or not bridge:
-            return []  # the network spans hosts, and a cluster address would take ports from the callers there
+            return "spanning_network"  # a cluster address would take ports from the callers there
         attachments.append(Attachment(bridge, address, network.has_icc))
+    if not attachments:
+        return "internal" if any(map(networks.get, ipv4)) else "no_rules"
     # A call that keeps a source outside the container's subnets should arrive where the replies leave.
     default_bridge = bridge_to(bridges, inspected.default_gateway)
     return sorted(attachments, key=lambda each: each.bridge != default_bridge)

@@ -16,6 +16,7 @@ from discovery import limits
 from discovery.containers.model.desired import Claim
 from discovery.containers.model.overlay_files import ClusterAddress
 from discovery.containers.tracker.plan import Cause, ClaimSink
+from discovery.traffic.container_meta import UNMAPPED
 from discovery.traffic.reach import CLUSTER_ADDRESS, CLUSTER_PORTS, CLUSTER_PORTS_MAX
 from discovery.traffic.roles import Role
 
@@ -38,6 +39,7 @@ class ClusterAddresses:
     Args:
         entries: those that the previous process has installed, by container.
         role_of: returns the role of a container that has no entry.
+        describe: returns further metadata for a container.
     """
 
     def __init__(
@@ -45,7 +47,9 @@ class ClusterAddresses:
         sink: ClaimSink,
         entries: Mapping[str, ClusterAddress],
         role_of: Callable[[str], Role] = lambda _: "active",
+        describe: Callable[[str], Mapping[str, str]] = lambda _: {},
     ) -> None:
+        self._describe = describe
         self._role_of = role_of
         self._sink = sink
         self._entries = entries
@@ -78,6 +82,11 @@ class ClusterAddresses:
                 self._hold(container)
             self._publish(container)
 
+    def describe_again(self, container: str) -> None:
+        """Pass on the claims of a container whose further metadata has changed."""
+        if container in self._wanted:
+            self._publish(container)
+
     def _hold(self, container: str) -> None:
         self._end_hold(container)
         self._holds[container] = asyncio.get_running_loop().call_later(HOLD_S, self._stop_waiting, container)
@@ -95,7 +104,7 @@ class ClusterAddresses:
         entry = self._entries.get(container)
         if entry is not None and _is_of_run(entry, claims):
             self._end_hold(container)
-            claims = [_with_address(claim, entry) for claim in claims]
+            claims = [_with_address(claim, entry, self._describe(container)) for claim in claims]
             role = entry.role
         elif container in self._holds:
             return
@@ -113,13 +122,14 @@ def _is_of_run(entry: ClusterAddress | None, claims: Sequence[Claim]) -> bool:
     return entry is not None and entry.started_at == claims[0].started_at
 
 
-def _with_address(claim: Claim, entry: ClusterAddress) -> Claim:
-    if claim.key not in entry.instances:
-        return claim
+def _with_address(claim: Claim, entry: ClusterAddress, observed: Mapping[str, str]) -> Claim:
+    added: dict[str, str] = {UNMAPPED: entry.unmapped or ""}
+    if claim.key in entry.instances:
+        added = {CLUSTER_ADDRESS: entry.address, CLUSTER_PORTS: ",".join(entry.ports[:CLUSTER_PORTS_MAX])}
+        added |= {} if entry.private is None else entry.private.to_meta()
+    added |= observed
+
     meta = dict(cast(dict[str, str], claim.body["meta"]))
-    added = {CLUSTER_ADDRESS: entry.address, CLUSTER_PORTS: ",".join(entry.ports[:CLUSTER_PORTS_MAX])}
-    if entry.private is not None:
-        added |= entry.private.to_meta()
     for key, value in added.items():
         if value and len(meta) < limits.META_PAIRS_MAX:  # the registry would refuse the whole instance
             meta[key] = value

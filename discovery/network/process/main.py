@@ -16,6 +16,7 @@ import math
 import signal
 import socket
 import time
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -35,16 +36,18 @@ from discovery.containers.model.overlay_files import ClusterAddress, Report, Ser
 from discovery.containers.tracker import main as tracker
 from discovery.containers.tracker.daemon import Daemon
 from discovery.containers.tracker.plan import ClaimSink
+from discovery.containers.tracker.resolver_watcher import own_addresses
 from discovery.containers.tracker.tasks import TrackerTasks
 from discovery.containers.tracker.watcher import EngineWatcher
+from discovery.naming.environments import namespace_in
 from discovery.network.kernel import changes, control
 from discovery.network.kernel.probes import Probes
 from discovery.network.kernel.rules import ALLOWED_MARK
-from discovery.network.model import access, ledger, services
+from discovery.network.model import access, ledger, services, sources
 from discovery.network.model.host import HostState, Link
 from discovery.network.model.plan import KernelPlan, Tunnel, closed_bridges, plan_tunnel
 from discovery.network.model.targets import Caller, Target, callers_of, target_of
-from discovery.network.process import fences
+from discovery.network.process import fences, stand_in
 from discovery.network.process.cluster_addresses import ClusterAddresses
 from discovery.network.process.engines import LocalEngine
 from discovery.network.process.membership import OverlayMembership
@@ -54,6 +57,7 @@ from discovery.system.saved_copy import SavedCopy
 from discovery.system.sd_notify import Notifier
 from discovery.system.state_file import StateFile
 from discovery.system.tasks import wait_for_event
+from discovery.traffic.container_meta import Unmapped
 from discovery.traffic.projects import CallerGroup, GroupAddress
 from discovery.traffic.roles import Role, Roles
 
@@ -92,6 +96,7 @@ class Overlay:
         self._in_round = asyncio.Lock()
         self._must_observe = False
         self._engines: list[LocalEngine] = []
+        self._describers: list[tuple[EngineWatcher, tracker.Describe]] = []
         self._on_rules: list[Callable[[], None]] = []
         self._services: Services | None = None  # until the daemon has sent them, the installed ones stay
         self._planner = services.Planner()
@@ -102,14 +107,18 @@ class Overlay:
         self._report = SavedCopy(StateFile(directory / overlay_files.REPORT, Report()), "its report")
         self._roles = ProjectRoles(daemon.client, self._saved_roles(directory), self._on_roles)
         self._fences = fences.Fences(directory, boot_id())
-        self.sink = ClusterAddresses(sink, self._report.value.containers, self._role_of)
+        self.sink = ClusterAddresses(sink, self._report.value.containers, self._role_of, self._describe)
+        self.describe_again = self.sink.describe_again
         self.has_started = False
         self._ledger_file = StateFile(directory / LEDGER_FILE, ledger.Ledger())
         self._ledger = self._ledger_file.value
-        self._targets: dict[str, tuple[object, Target | None]] = {}  # by container, after what each was made from
+        self._targets: dict[str, tuple[object, Target | Unmapped | None]] = {}  # by container, after its inputs
         self._stopped_s: Mapping[str, float] = {}
         self._access = access.Access()
         self._access_inputs: object = None
+        self._spread = sources.Spread(self._recorded_sources())
+        self._stand_in = stand_in.StandIn(daemon, self._woken.set)
+        self._name_servers = own_addresses(settings.dns_listen, settings.host_address)
         self._kernel = control.Kernel()
         self._state = HostState()
         self._applied: KernelPlan | None = None  # while the kernel is known to agree with it
@@ -124,6 +133,7 @@ class Overlay:
         tasks.spawn("main", self._roles.saved.run(durable=True))
         tasks.spawn("main", self._fences.saved.run(durable=True))
         tasks.spawn("main", self._report.run())
+        tasks.spawn("main", self._stand_in.run())
         tasks.spawn("main", self._run())
         self._link.on(Peers, lambda peers: self._membership.offer(peers.cluster()))
         self._link.on(Roles, self._roles.offer)
@@ -148,6 +158,14 @@ class Overlay:
         container = next(filter(None, found), None)
         return "waiting" if container is None else self.roles().of(container.labels)
 
+    def _describe(self, id: str) -> Mapping[str, str]:
+        found = (describe(watcher.running[id]) for watcher, describe in self._describers if id in watcher.running)
+        return next(found, {})
+
+    def _recorded_sources(self) -> Sequence[GroupAddress]:
+        own = self._membership.saved.value.own
+        return () if own is None else own.group_addresses
+
     def _on_roles(self) -> None:
         self._woken.set()
         for on_rules in self._on_rules:
@@ -162,10 +180,11 @@ class Overlay:
             self._services = wanted
             self._woken.set()
 
-    def follow(self, watcher: EngineWatcher, on_rules: Callable[[], None]) -> None:
+    def follow(self, watcher: EngineWatcher, on_rules: Callable[[], None], describe: tracker.Describe) -> None:
         """Give an engine's containers their rules, and call ``on_rules`` when more of them have those."""
         self._engines.append(LocalEngine(watcher, self._on_host_change))
         self._on_rules.append(on_rules)
+        self._describers.append((watcher, describe))
 
     def has_rules(self, container: Container) -> bool:
         """Return whether a container has its rules, or is known to get none for now."""
@@ -240,6 +259,7 @@ class Overlay:
         if membership.own is None and not self._membership.conditions():
             return Report()  # the first block is on its way, so the registrations wait for their cluster addresses
         self._probes.peers = ()
+        self._stand_in.offer([])
         return self._without_new_rules(Report(), raised)
 
     async def _poll(self) -> bool:
@@ -266,43 +286,46 @@ class Overlay:
         bridges = state.container_bridges(tunnel.own.address)
         has_old_addresses = any(engine.has_old_addresses() for engine in self._engines)
         roles = {id: self.roles().of(each.container.labels) for id, each in containers.items()}
-        targets = {}
+        found = {id: self._target_of(each, bridges) for id, each in containers.items() if roles[id] != "apart"}
+        self._targets = {id: self._targets[id] for id in found}
+        targets = {id: each for id, each in found.items() if isinstance(each, Target)}
         callers: dict[Caller, CallerGroup | None] = {}
         for id, inspected in containers.items():
-            if roles[id] == "apart":
-                callers.update((caller, None) for caller, _ in callers_of(inspected, bridges))
-                continue
-            if target := self._target_of(inspected, bridges):
-                targets[id] = target
-            callers.update(callers_of(inspected, bridges))
-        self._targets = {id: self._targets[id] for id in containers if roles[id] != "apart"}
+            for caller, group in callers_of(inspected, bridges):
+                callers[caller] = None if roles[id] == "apart" else group
         raised += await self._assign(targets, filter(None, callers.values()), tunnel.own.block)
-        assigned = self._ledger
-        groups = tuple(access.group_addresses(assigned, tunnel.own.block))
-        addresses = {id: assigned.address(tunnel.own.block, id) for id in targets if id in assigned.slots}
+        groups = tuple(access.group_addresses(self._ledger, tunnel.own.block))
+        addresses = {id: self._ledger.address(tunnel.own.block, id) for id in targets if id in self._ledger.slots}
 
         networks = (network for engine in self._engines for network in engine.networks.values())
         internal = {subnet for network in networks if network.is_internal for subnet in network.subnets}
-        closed = closed_bridges(state, tunnel.own.address, internal)
         # An inactive copy has its address for a promotion, but nothing leads from there to the container.
-        targets_by_address = {addresses[id]: targets[id] for id in addresses if roles[id] == "active"}
+        active = {id: address for id, address in addresses.items() if roles[id] == "active"}
+        targets_by_address = {address: targets[id] for id, address in active.items()}
         wanted, dead_peers = self._services or Services(), self._probes.dead_peers
         rules, balancing = self._planner.plan(wanted, tunnel, state, targets_by_address, dead_peers, time.time())
-        allowed = self._plan_access(tunnel, groups, targets_by_address.values(), callers)
+        own_sources = self._own_sources(tunnel, [(containers[id], address) for id, address in active.items()], bridges)
+        if tunnel.own.address in self._name_servers:
+            self._stand_in.offer(stand_in.candidates(tunnel, self._membership.saved.value.cluster.hosts))
+        plan = KernelPlan(
+            tunnel,
+            targets_by_address,
+            closed_bridges(state, tunnel.own.address, internal),
+            rules,
+            balancing,
+            self._plan_access(tunnel, groups, targets_by_address.values(), callers, own_sources),
+            frozenset(self._namesakes([containers[id] for id in roles if roles[id] == "apart"], bridges)),
+            self._last_resorts(callers),
+            self._stand_in.address,
+        )
         if has_old_addresses:  # as after a freeze: a new container would get the calls for the address's last owner
             state = state.without_new_ports()
-        namesakes = frozenset(self._namesakes([containers[id] for id in roles if roles[id] == "apart"], bridges))
-        await self._apply(KernelPlan(tunnel, targets_by_address, closed, rules, balancing, allowed, namesakes), state)
+        await self._apply(plan, state)
         self._probes.doubt({*wanted.suspect_hosts, *wanted.failed_s})
 
-        entries = {id: ClusterAddress(each.container.started_at, role=roles[id]) for id, each in containers.items()}
-        for id, cluster_address in addresses.items():
-            target = targets[id]
-            ports = tuple(f"{port}/{protocol}" for port, protocol in sorted(target.ports))
-            started_at = entries[id].started_at
-            entries[id] = ClusterAddress(
-                started_at, cluster_address, ports, target.instances, target.private, roles[id]
-            )
+        entries = {}
+        for id, inspected in containers.items():
+            entries[id] = _entry(inspected.container, roles[id], found.get(id), addresses.get(id, ""))
         installed = Services() if self._kernel.service_error else wanted
         return Report(
             block=tunnel.own.block,
@@ -311,8 +334,37 @@ class Overlay:
             services_version=installed.version,
             services_revision=installed.revision,
             silent_peers=tuple(peer.name for peer in self._probes.silent_peers),
-            group_addresses=groups,
+            group_addresses=self._announced(tunnel, groups, targets_by_address),
         )
+
+    def _announced(
+        self, tunnel: Tunnel, groups: Iterable[GroupAddress], targets: Mapping[str, Target]
+    ) -> tuple[GroupAddress, ...]:
+        fixed = sources.fixed(tunnel.own, has_podman=any(engine.inventory.is_podman for engine in self._engines))
+        stopped = self._stopped_s.keys() & self._ledger.replicas.keys()
+        resting = {self._ledger.address(tunnel.own.block, id) for id in stopped}
+        return sources.announced([*fixed, *groups], targets, self._report.value.group_addresses, resting)
+
+    def _own_sources(
+        self, tunnel: Tunnel, replicas: Iterable[tuple[Inspected, str]], bridges: list[Link]
+    ) -> dict[Caller, str]:
+        """Return the callers that may use their own cluster address."""
+        dead_peers = self._probes.dead_peers
+        deaf_peers = [peer.name for peer in tunnel.peers if not peer.alive and peer not in dead_peers]
+        known = self._spread.known(self._recorded_sources(), deaf_peers, time.monotonic())
+        own_sources = {}
+        for inspected, address in replicas:
+            for caller, group in callers_of(inspected, bridges):
+                if group is not None and GroupAddress(address, group) in known:
+                    own_sources[caller] = address
+        return own_sources
+
+    def _last_resorts(self, callers: Mapping[Caller, CallerGroup | None]) -> dict[str, frozenset[Caller]]:
+        members: defaultdict[str, set[Caller]] = defaultdict(set)
+        for caller, group in callers.items():
+            if group is not None:
+                members[namespace_in(self._settings.environment, group.project)].add(caller)
+        return {address: frozenset(members[namespace]) for address, namespace in self._planner.last_resorts.items()}
 
     def _namesakes(self, apart: Iterable[Inspected], bridges: list[Link]) -> Iterator[tuple[Caller, str]]:
         for inspected in apart:
@@ -326,16 +378,18 @@ class Overlay:
         groups: tuple[GroupAddress, ...],
         targets: Collection[Target],
         callers: Mapping[Caller, CallerGroup | None],
+        own_sources: Mapping[Caller, str],
     ) -> access.Access:
         cluster = self._membership.saved.value.cluster
         blocks = {peer.block for peer in tunnel.peers}
         peers = [host for host in cluster.hosts if host.block in blocks]
-        inputs = (replace(tunnel.own, group_addresses=groups), peers, list(targets), callers, cluster.openings)
+        own = replace(tunnel.own, group_addresses=groups)
+        inputs = (own, peers, list(targets), callers, cluster.openings, own_sources)
         if inputs != self._access_inputs:  # planning is too slow for each idle round in a large cluster
             self._access, self._access_inputs = access.plan_access(*inputs), inputs
         return self._access
 
-    def _target_of(self, inspected: Inspected, bridges: list[Link]) -> Target | None:
+    def _target_of(self, inspected: Inspected, bridges: list[Link]) -> Target | Unmapped | None:
         """Return a container's target. Parsing all labels in each round would cost more than the rest."""
         id, inputs = inspected.container.id, (inspected, bridges)
         if id not in self._targets or self._targets[id][0] != inputs:
@@ -402,7 +456,7 @@ class Overlay:
     def _without_new_rules(self, last: Report, raised: Sequence[Condition]) -> Report:
         entries = {}
         for id, inspected in self._containers().items():
-            unmapped = ClusterAddress(inspected.container.started_at)
+            unmapped = ClusterAddress(inspected.container.started_at, unmapped="no_rules")
             entry = last.containers.get(id, unmapped)
             entry = entry if entry.started_at == unmapped.started_at else unmapped
             entries[id] = replace(entry, role=self.roles().of(inspected.container.labels))
@@ -427,6 +481,16 @@ class Overlay:
         if report != before or not self.has_started:
             self._link.send(replace(report, containers={}))
         self.has_started = True
+
+
+def _entry(container: Container, role: Role, target: Target | Unmapped | None, address: str) -> ClusterAddress:
+    """Describe what the overlay has done for a container."""
+    if not isinstance(target, Target):
+        return ClusterAddress(container.started_at, role=role, unmapped=target)
+    if not address:
+        return ClusterAddress(container.started_at, role=role, unmapped="full")
+    ports = tuple(f"{port}/{protocol}" for port, protocol in sorted(target.ports))
+    return ClusterAddress(container.started_at, address, ports, target.instances, target.private, role)
 
 
 def run(directory: Path) -> bool:

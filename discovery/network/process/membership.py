@@ -15,13 +15,13 @@ from discovery.client.async_http import AsyncClient
 from discovery.client.protocol import Unreachable, path
 from discovery.conditions import Condition
 from discovery.containers.model.overlay_files import BLOCK_REFUSED, MEMBERSHIP, Membership
+from discovery.network.model.sources import SPREAD_S
 from discovery.reserved_keys.overlay_blocks import OVERLAP_REMEDY, OverlayHost, OverlayHosts, describe_overlaps
 from discovery.system.saved_copy import SavedCopy
 from discovery.system.state_file import StateFile
 from discovery.system.tasks import wait_for_event
 
 RETRY_S: Final = 1.0
-SPREAD_S: Final = 2.0  # for the peers to learn a new block, before callers get addresses in it
 _REFUSED_REMEDY: Final = (
     "run `discovery overlay remove` and then `discovery overlay add` on it; "
     "for a full or overlapping range, see docs/reference/containers.md#the-range"
@@ -97,7 +97,7 @@ class OverlayMembership:
                 raise Unreachable(response.error_text())
             cluster = msgspec.convert(response.value, OverlayHosts)
             if not block:
-                await asyncio.sleep(SPREAD_S)
+                await asyncio.sleep(SPREAD_S)  # the peers must know the block before callers get addresses in it
 
         if replace(cluster, revision=saved.cluster.revision) == saved.cluster:
             cluster = saved.cluster  # most revisions are about something else

@@ -79,7 +79,7 @@ class Server:
         self.zone.put_instance(carrier)
 
     def ask(self, name: str, client: str = CONTAINER, rtype: str = "A") -> str:
-        """Return the data of the last record, or else the RCODE, or ``held`` if the query waits."""
+        """Return the data of the last record, or else the RCODE, ``held`` if the query waits, or ``silence``."""
         self.handler.tick()
         waiter = IndexWaiter(self.responder, self.handler, lambda: self.now_s) if self.responder.may_postpone else None
         server = DeferringServer(waiter or self.handler)
@@ -91,6 +91,8 @@ class Server:
         if self.responder.waiting_queries:
             self.responder.waiting_queries.clear()
             return "held"
+        if not self.replies:
+            return "silence"
         [(reply, _)] = self.replies
         message = dnslib.DNSRecord.parse(reply)
         self.is_authoritative = bool(message.header.aa)

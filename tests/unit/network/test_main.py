@@ -13,14 +13,14 @@ import pytest
 
 from discovery import limits
 from discovery.containers.model import overlay_files
-from discovery.containers.model.messages import Peers, Status
+from discovery.containers.model.messages import Answering, Bye, Peers, Status
 from discovery.containers.model.overlay_files import Backend, BalancedService, Membership, Report, Services
 from discovery.containers.model.settings import TrackerSettings
 from discovery.containers.tracker import main as tracker
 from discovery.network.kernel import changes, probes
 from discovery.network.model import ledger
 from discovery.network.model.host import HostState, Link
-from discovery.network.process import engines, fences, main
+from discovery.network.process import engines, fences, main, stand_in
 from discovery.reserved_keys.overlay_blocks import OverlayHost, OverlayHosts
 from discovery.system.state_file import StateFile
 from harness.containers.samples import ID, inspection
@@ -230,7 +230,31 @@ async def test_daemon_gets_the_report_and_the_registration_with_the_cluster_addr
     [record] = await until(lambda: list(running.daemon.registry.store.all_instances()))
 
     assert dict(record.spec.meta)["container.cluster_address"] == ADDRESS
-    assert running.daemon.received[Report] == Report(OWN.block)
+    report = running.daemon.received[Report]
+    assert report == Report(OWN.block, group_addresses=report.group_addresses)
+    assert [each.address for each in report.group_addresses] == ["10.210.1.1", "10.210.1.255"]
+
+
+async def test_other_host_answers_the_queries_only_while_the_daemon_does_not(host, monkeypatch):
+    peers = [OverlayHost(f"n{number}", f"10.0.0.{number}", f"10.210.{number}.0/24") for number in (2, 3)]
+    answering = {"10.210.2.1", "10.0.0.3"}
+    monkeypatch.setattr(stand_in, "answers", answering.__contains__)
+    monkeypatch.setattr(stand_in, "CHECK_INTERVAL_S", 0.01)
+    host.set_hosts(OWN, *peers)
+    host.start(dns_listen=(f"{OWN.address}:53",))
+
+    async def wait_for(address):
+        await until(lambda: host.kernel.plans and host.kernel.plans[-1].stand_in == address)
+
+    await wait_for("10.210.2.1")
+    host.daemon.link.send(Answering())
+    await wait_for("")
+    host.daemon.link.send(Bye())
+    await wait_for("10.210.2.1")
+    answering.remove("10.210.2.1")
+    await wait_for("10.0.0.3")
+    answering.clear()
+    await wait_for("")
 
 
 async def test_unchanged_status_shows_that_the_process_lives(host, monkeypatch):

@@ -572,3 +572,29 @@ async def test_new_subnet_plans_only_the_services_inside_it(web, monkeypatch):
     assert set(planned) == {"inside"}
     assert web.backends(address) == []
     assert web.record("inside").obstacle == "local_address"
+
+
+@pytest.mark.parametrize(
+    ("statuses", "fields", "expected"),
+    [
+        (("not_ready", "not_ready"), {}, [A, B]),
+        (("not_ready", "draining"), {}, [A]),
+        (("maintenance", "not_ready"), {}, [B]),
+        (("not_ready", "not_ready"), {"priority": 1}, [A]),
+    ],
+)
+async def test_project_gets_its_unready_replicas_only_while_none_is_ready(cluster, statuses, fields, expected):
+    def start(id, host, address, **fields):
+        spec = container(id, host, "172.17.0.2", cluster_address=address, cluster_ports="80/tcp", project="web.default")
+        cluster.registry.register(replace(spec, **fields))
+
+    start("a", "h2", A, status=statuses[0])
+    start("b", "h3", B, status=statuses[1], **fields)
+    await cluster.settle()
+    assert cluster.backends() == expected
+    assert cluster.sent().by_address[FIRST].is_last_resort
+
+    start("c", "h3", "10.210.3.3")
+    await cluster.settle()
+    assert cluster.backends() == ["10.210.3.3"]
+    assert not cluster.sent().by_address[FIRST].is_last_resort

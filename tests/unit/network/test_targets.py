@@ -89,27 +89,31 @@ def test_instances_are_those_that_the_tracker_registers(labels):
 
 
 @pytest.mark.parametrize(
-    "settings",
+    ("settings", "reason"),
     [
-        {"overlay": "false"},
-        {"overlay": "flase"},
-        {"address": "172.17.0.2"},
-        {"address": "host"},
-        {"address": "published", "port": "80"},
-        {"networks": ()},
-        {"networks": ("closed",)},
-        {"networks": ("unlisted",)},
-        {"networks": ("bridge", "lan")},
-        {"networks": ("bridge", "closed"), "network": "closed"},
+        ({"overlay": "false"}, "label_overlay"),
+        ({"overlay": "flase"}, None),
+        ({"address": "172.17.0.2"}, "label_address"),
+        ({"address": "host"}, "label_address"),
+        ({"address": "published", "port": "80"}, "label_address"),
+        ({"networks": ()}, "no_ipv4"),
+        ({"networks": ("closed",)}, "internal"),
+        ({"networks": ("unlisted",)}, "no_rules"),
+        ({"networks": ("bridge", "lan")}, "spanning_network"),
+        ({"networks": ("bridge", "closed"), "network": "closed"}, "internal"),
     ],
     ids=str,
 )
-def test_container_stays_out(settings):
-    assert target(container(**settings)) is None
+def test_container_stays_out_for_a_reason(settings, reason):
+    assert target(container(**settings)) == reason
+
+
+def test_container_with_host_networking_is_told_apart():
+    assert target(replace(container(()), network_mode="host")) == "host_network"
 
 
 def test_address_outside_the_container_bridges_is_not_mapped():
-    assert target(container(), bridges=BRIDGES[1:]) is None
+    assert target(container(), bridges=BRIDGES[1:]) == "spanning_network"
 
 
 def test_internal_network_is_skipped_and_icc_is_kept():
@@ -121,10 +125,10 @@ def test_default_network_of_podman_is_listed_as_bridge():
 
 
 def test_only_podman_has_another_name_for_its_default_network():
-    assert target(container(("podman",))) is None
-    assert target(container(("unlisted",)), is_podman=True) is None
+    assert target(container(("podman",))) == "no_rules"
+    assert target(container(("unlisted",)), is_podman=True) == "no_rules"
     listed = NETWORKS | {"podman": NETWORKS["closed"]}
-    assert target_of(Inspected(container(("podman",)), listed, is_podman=True), OPTIONS, BRIDGES) is None
+    assert target_of(Inspected(container(("podman",)), listed, is_podman=True), OPTIONS, BRIDGES) == "internal"
 
 
 def test_only_podman_leaves_its_bridges_unisolated():
@@ -151,4 +155,4 @@ def test_services_of_one_container_share_its_target_and_each_can_keep_it_out():
     assert {service for _, service, _ in found.instances} == {"web", "admin"}
 
     labels["2.overlay"] = "false"
-    assert target(container(("bridge", "quiet"), **labels)) is None
+    assert target(container(("bridge", "quiet"), **labels)) == "label_overlay"

@@ -154,3 +154,51 @@ def test_slots_follow_the_selection_rule(seed):
     for spec, outcome in zip(instances, outcomes, strict=True):
         assert (spec.id in result) == (outcome.percent > 0)
         assert 100 * result.get(spec.id, 0) / total == pytest.approx(outcome.percent, abs=1.5)
+
+
+def replica(id, listening, declared="", **fields):
+    """Return a container of a private project."""
+    meta = {"cluster_address": f"10.210.1.{ord(id)}", "cluster_ports": declared, "project": "web.shop"}
+    meta |= {} if listening is None else {"listening": listening}
+    return replace(container(id, "h1", "172.17.0.2", **meta), ports=(), **fields)
+
+
+def callees(instances, port, policy=None):
+    return set(slots(instances, policy, port) or slots(instances, policy, balancing.ANY_PORT))
+
+
+@pytest.mark.parametrize("declared", ["", "80/tcp"])
+@pytest.mark.parametrize(
+    ("a", "b", "expected"),
+    [
+        ("80/tcp", "80/tcp,5005/tcp", "ab"),
+        ("80/tcp", "5005/tcp", "a"),
+        ("80/tcp", "none", "a"),
+        ("none", "none", "ab"),
+        ("80/tcp", None, "ab"),
+    ],
+)
+def test_port_uses_only_the_replicas_that_listen_if_any_does(declared, a, b, expected):
+    assert callees([replica("a", a, declared), replica("b", b, declared)], "80/tcp") == set(expected)
+
+
+def test_side_port_leads_to_its_replica_and_affects_no_other_port():
+    replicas = [replica("a", "80/tcp"), replica("b", "80/tcp,5005/tcp")]
+
+    assert callees(replicas, "5005/tcp") == {"b"}
+    assert callees(replicas, "53/udp") == {"a", "b"}
+
+
+def test_container_that_does_not_listen_promotes_no_standby():
+    replicas = [replica("a", "none"), replica("b", "80/tcp", priority=1)]
+
+    assert callees(replicas, "80/tcp", Policy(use_priority=True)) == {"a"}
+
+
+def test_replica_with_host_networking_gets_its_share_but_is_no_reason_for_an_address():
+    on_host = container("h", "h2", "10.0.0.2", unmapped="host_network")
+
+    assert callees([replica("a", "8000/tcp"), on_host], "8000/tcp") == {"a", "h"}
+    assert callees([on_host], "8000/tcp") == {"h"}
+    assert balancing.instance_obstacle([replica("a", None), on_host], INNER) is None
+    assert balancing.instance_obstacle([on_host], INNER) == "no_cluster_address"

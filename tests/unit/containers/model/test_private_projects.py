@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
 from msgspec.structs import replace
 
 from discovery import limits
-from discovery.containers.model import address
-from discovery.containers.model.container import Container, EngineNetwork, Network
+from discovery.containers.model import address, compose
+from discovery.containers.model.container import Container, EngineNetwork, Network, parse_inspection
 from discovery.containers.model.desired import Options, desired_state
-from discovery.containers.model.host_names import EngineProjects, HostNames, merged
+from discovery.containers.model.host_names import EngineProjects, HostNames, bounded, exceeded_limits, merged
 from discovery.containers.model.private_projects import query_sources, services_of
 from discovery.containers.model.selection import Sources
 from discovery.model import is_name
@@ -114,10 +115,47 @@ def test_labeled_service_is_listed_only_in_an_environment():
 def test_names_of_many_replicas_do_not_displace_an_alias():
     replicas = [container(name=f"shop-db-{n}", aliases=("store",)) for n in range(2 * limits.CONTAINER_ALIASES_MAX)]
 
-    [service] = merged(service for replica in replicas for service in services_of(replica, PRIVATE))
+    [service] = bounded(merged(service for replica in replicas for service in services_of(replica, PRIVATE)))
 
     assert "store" in service.aliases
     assert len(service.aliases) == limits.CONTAINER_ALIASES_MAX
+
+
+@pytest.mark.parametrize(
+    ("services", "contested", "text"),
+    [
+        ([ContainerService("shop", "db", True, (*(f"a{n}" for n in range(32)), "www"))], (), "www of db.shop"),
+        ([ContainerService("shop", "db", True, networks=tuple(f"n{n}" for n in range(33)))], (), "db.shop on more"),
+        ([ContainerService("shop", f"s{n}", True) for n in range(513)], (), "more than 512 services"),
+        ([], [f"c{n}" for n in range(65)], "more than 64 containers"),
+    ],
+    ids=["aliases", "networks", "services", "contested"],
+)
+def test_each_limit_that_drops_a_name_is_a_condition(services, contested, text):
+    [condition] = exceeded_limits(services, contested)
+
+    assert text in condition.what
+    assert list(exceeded_limits(bounded(services), contested[:64])) == []
+
+
+@pytest.mark.parametrize(
+    ("labels", "name", "network", "is_member", "is_replica"),
+    [
+        ({f"{COMPOSE}hook": "pre_start"}, "hook", "named", True, False),
+        ({}, "hook_of_compose_5_3", "shop_default", True, False),
+        ({}, "of_a_built_image", "bridge", False, False),
+        ({f"{COMPOSE}container-number": "1"}, "shop_db_tmp1", "shop_default", True, True),
+        ({f"{COMPOSE}container-number": "1", "io.podman.compose.project": "shop"}, "shop_db_1", "x", True, True),
+        ({f"{COMPOSE}container-number": "1", "io.podman.compose.project": "shop"}, "shop_db_tmp7", "x", True, False),
+    ],
+)
+def test_container_that_runs_once_calls_as_its_project_but_is_no_replica(labels, name, network, is_member, is_replica):
+    config = {"Labels": {f"{COMPOSE}project": "shop", f"{COMPOSE}service": "db", **labels}}
+    settings = {"Networks": {network: {"IPAddress": "172.18.0.2"}}}
+    found = parse_inspection("", {"Id": "a" * 64, "Name": name, "Config": config, "NetworkSettings": settings})
+
+    assert (compose.service_of(found.labels) == ("shop", "db")) == is_member
+    assert registered(found, PRIVATE) == ([("shop", "db")] if is_replica else [])
 
 
 def test_latest_owner_of_an_address_is_its_caller():

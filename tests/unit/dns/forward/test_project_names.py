@@ -10,7 +10,7 @@ from discovery.dns.forward.project_names import WAIT_AGAIN_S, WAIT_S_MAX
 from discovery.traffic import reach
 from discovery.traffic.container_names import NO_PROJECT, UNKNOWN_PROJECT
 from discovery.traffic.hosts import FROM_HOST, Host, HostNetwork
-from discovery.traffic.projects import CallerGroup, ContainerService
+from discovery.traffic.projects import CallerGroup, ContainerService, GroupAddress
 from harness.fakes.dns_case import instance
 from harness.fakes.forwarding_worker import MEMBER, STRANGER, Server
 
@@ -198,6 +198,86 @@ def test_name_of_one_container_leads_to_no_other_replica(server):
     assert server.ask("etcd3", SHOP) == "NXDOMAIN"
 
 
+def replica(service, id, number, **fields):
+    """Return a container of shop on the other host. Its cluster address ends with ``number``."""
+    meta = {"container.id": id, "container.name": f"shop-{service}-{number}", "container.project": f"{service}.shop"}
+    meta[reach.CLUSTER_ADDRESS] = f"10.210.2.{number}"
+    return instance(service, id, "172.18.0.9", namespace="shop", host="n2", meta=tuple(meta.items()), **fields)
+
+
+@pytest.fixture
+def overlay(server):
+    """The callers' host has the overlay. The other one has two replicas of `api`."""
+    own = server.zone.hosts.own
+    server.zone.hosts.set_own(replace(own, network=replace(own.network, has_overlay=True)))
+    put_other(server, of_shop("api", "shop-api-1", "shop-api-2", "app"), of_shop("next", "app"))
+    return server
+
+
+def all_answers(server, name, client=SHOP):
+    server.ask(name, client)
+    [(reply, _)] = server.replies
+    return {str(record.rdata).removeprefix("10.210.2.") for record in dnslib.DNSRecord.parse(reply).rr}
+
+
+def test_shared_alias_leads_to_the_ready_containers_of_each_service(overlay):
+    for spec in (replica("api", "a", 1), replica("api", "b", 2, status="not_ready"), replica("next", "c", 3)):
+        overlay.zone.put_instance(spec)
+
+    assert all_answers(overlay, "app") == {"1", "3"}
+    assert overlay.ask("app", SHOP, "AAAA") == "NOERROR"
+
+
+@pytest.mark.parametrize("name", ["shop-api-2", "0123456789ab"])
+@pytest.mark.parametrize(("status", "found"), [("ready", {"2"}), ("not_ready", {"2"}), ("maintenance", set())])
+def test_name_of_one_container_ignores_its_health_but_no_hold(overlay, name, status, found):
+    overlay.zone.put_instance(replica("api", "a", 1))
+    overlay.zone.put_instance(replica("api", "0123456789ab", 2, status=status))
+
+    assert all_answers(overlay, name) == found
+    assert all_answers(overlay, name, BLOG) == set()
+    assert overlay.forwarded == []
+
+
+@pytest.mark.parametrize("name", ["api", "api.shop", "app"])
+def test_health_leaves_the_project_some_replicas(overlay, name):
+    overlay.zone.put_instance(replica("api", "a", 1, status="not_ready"))
+    overlay.zone.put_instance(replica("api", "b", 2, status="not_ready", priority=1))
+    overlay.zone.put_instance(replica("api", "c", 3, status="draining"))
+
+    assert all_answers(overlay, name) == {"1"}
+    assert all_answers(overlay, "api.shop", BLOG) == set()
+
+    overlay.zone.put_instance(replica("api", "d", 4))
+    assert all_answers(overlay, name) == {"4"}
+
+
+def test_cluster_address_has_a_ptr_record(overlay):
+    overlay.zone.put_instance(replica("api", "a", 1))
+    assert overlay.ask("1.2.210.10.in-addr.arpa", SHOP, "PTR") == "a.api.shop.svc.cluster.local."
+
+    overlay.zone.put_instance(replica("api", "a", 2))
+    assert overlay.zone.ptr_names(bytes([10, 210, 2, 1])) is None
+
+
+def test_stand_in_tells_the_project_from_the_source_in_the_tunnel(overlay):
+    groups = {"10.210.3.1": NO_PROJECT, "10.210.3.7": BACK, "10.210.3.8": CallerGroup("blog")}
+    listed = tuple(GroupAddress(*each) for each in groups.items())
+    network = replace(PRIVATE, has_overlay=True, container_services=(of_shop("cache"),), group_addresses=listed)
+    overlay.zone.hosts.put("n3", Host("n3", THIRD_HOST, network))
+    overlay.zone.put_instance(replica("api", "a", 1))
+    overlay.zone.put_instance(replica("cache", "b", 2))
+    overlay.zone.put_instance(replica("web", "c", 3))
+
+    assert overlay.ask("api", "10.210.3.7") == "10.210.2.1"
+    assert overlay.ask("web", "10.210.3.7") == "10.210.2.3"  # the stand-in's own container does not hide it
+    assert overlay.ask("cache", "10.210.3.7") == "NXDOMAIN"  # that of the caller's host does
+    assert overlay.ask("api", "10.210.3.8") == "NXDOMAIN"
+    assert overlay.ask("db", "10.210.3.1") == DEFAULT_DB
+    assert overlay.ask("api.shop", "10.210.3.0") == "10.210.2.1"
+    assert overlay.ask("api", "10.210.3.0") == "silence"
+
+
 def test_name_of_another_environments_project_goes_to_no_upstream(server):
     put_other(server, of_shop("real"), environment="production")
 
@@ -212,7 +292,7 @@ def test_denial_is_authoritative(server):
     assert dnslib.DNSRecord.parse(reply).header.aa
 
 
-def test_second_name_server_completes_bare_names_only_for_a_host_without_projects(server):
+def test_stand_in_past_the_tunnel_completes_bare_names_only_for_a_host_without_projects(server):
     put_other(server, name="n3", address=THIRD_HOST)
     server.zone.put_instance(instance("mail", "a", "10.1.1.9"))
 
@@ -221,7 +301,7 @@ def test_second_name_server_completes_bare_names_only_for_a_host_without_project
 
 
 @pytest.mark.parametrize("name", ["db", "db.dns.discovery", "db.example.net"])
-def test_second_name_server_gives_no_address_that_could_be_wrong(server, name):
+def test_stand_in_past_the_tunnel_gives_no_address_that_could_be_wrong(server, name):
     assert server.ask(name, MEMBER) == "SERVFAIL"
     assert server.ask("db.shop", MEMBER) == SHOP_DB
     assert server.ask("db.default", MEMBER) == DEFAULT_DB

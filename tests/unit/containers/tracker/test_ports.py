@@ -1,4 +1,4 @@
-"""The tracker's search for hung containers. The test's own process stands in for a container."""
+"""The tracker's search for dead and hung containers. The test's own process stands in for a container."""
 
 from __future__ import annotations
 
@@ -10,20 +10,20 @@ import socket
 import pytest
 
 from discovery.containers.model.desired import Claim
-from discovery.containers.tracker import hangs
-from discovery.containers.tracker.hangs import HangWatch
+from discovery.containers.tracker import ports as module
+from discovery.containers.tracker.ports import ContainerPorts
 from discovery.system import proc_sockets
 
 WEB = ("default", "web", "c")
 
 
-def listener(address):
-    return proc_sockets.Listener(ipaddress.ip_address(address), port=80, queued=1, inode=1)
+def listener(address, port=80, queued=1):
+    return proc_sockets.Listener(ipaddress.ip_address(address), port, queued, inode=1)
 
 
-def watch_of(ports, failing=()):
+def watch_of(ports, failing=(), on_change=lambda _: None):
     claims = [Claim(WEB, "c", "web", "", {}, "ready", tcp_ports=ports)]
-    return HangWatch(lambda: [(os.getpid(), claims)], lambda: failing)
+    return ContainerPorts(lambda: [(os.getpid(), claims)], lambda: failing, on_change)
 
 
 async def after_rounds(watch, start=0):
@@ -68,10 +68,11 @@ def test_listener_on_loopback_is_recognized(bound, is_loopback):
         ]
 
 
-async def test_queues_are_read_only_after_a_new_socket(monkeypatch):
+async def test_queues_are_read_only_after_a_change_of_the_sockets(monkeypatch):
     reads = []
     count = 3
     monkeypatch.setattr(proc_sockets, "count", lambda pid: count)
+    monkeypatch.setattr(proc_sockets, "established", lambda pid: 0)
     monkeypatch.setattr(proc_sockets, "listeners", lambda pid: reads.append(pid) or [])
     watch = watch_of((80,))
     await after_rounds(watch)
@@ -84,11 +85,61 @@ async def test_queues_are_read_only_after_a_new_socket(monkeypatch):
 
 
 async def test_expensive_search_does_not_delay_a_container_with_waiting_connections(monkeypatch):
-    monkeypatch.setattr(hangs, "SEARCH_SHARE_MAX", 1e-12)
+    monkeypatch.setattr(module, "SEARCH_SHARE_MAX", 1e-12)
     monkeypatch.setattr(proc_sockets, "listeners", lambda _: [listener("0.0.0.0")])
     monkeypatch.setattr(proc_sockets, "waiting", lambda pid, port: {b"one"})
 
     assert await after_rounds(watch_of((80,))) == {WEB: "queue"}
+
+
+@pytest.fixture
+def listeners(monkeypatch):
+    """The container's listeners. It has no other sockets."""
+    found = []
+    monkeypatch.setattr(proc_sockets, "listeners", lambda _: list(found))
+    monkeypatch.setattr(proc_sockets, "count", lambda _: len(found))
+    monkeypatch.setattr(proc_sockets, "established", lambda _: 0)
+    monkeypatch.setattr(proc_sockets, "waiting", lambda pid, port: {b"one"})
+    return found
+
+
+async def test_registered_ports_that_have_all_closed_are_proof(listeners):
+    changed = []
+    watch = watch_of((80, 443), failing=[], on_change=changed.append)
+    assert await watch.find(0) == {}  # it has not listened yet
+
+    listeners += [listener("0.0.0.0", port, queued=0) for port in (5005, 80, 443)]
+    assert await watch.find(1) == {}
+    listeners.pop()
+    assert await watch.find(2) == {}
+    listeners.pop()
+    assert await watch.find(3) == {WEB: "port"}
+    assert watch.accepting(os.getpid()) == {5005}
+
+    listeners.append(listener("::", queued=0))
+    assert await watch.find(4) == {}
+    assert changed == ["c"] * 4
+
+
+@pytest.mark.parametrize("ports", [None, (80,)])
+async def test_stalled_side_port_affects_only_itself(listeners, ports):
+    listeners += [listener("0.0.0.0", queued=0), listener("0.0.0.0", 5005)]
+    watch = watch_of(ports)
+
+    assert await after_rounds(watch) == {}
+    assert watch.accepting(os.getpid()) == {80}
+
+
+async def test_server_is_noticed_that_ends_a_connection_as_it_listens(listeners, monkeypatch):
+    monkeypatch.setattr(proc_sockets, "count", lambda _: 1)
+    monkeypatch.setattr(proc_sockets, "established", lambda _: 1 - len(listeners))
+    watch = watch_of(None)
+    await watch.find(0)
+
+    listeners.append(listener("0.0.0.0", queued=0))
+    await watch.find(1)
+
+    assert watch.accepting(os.getpid()) == {80}
 
 
 async def test_failed_probe_is_a_doubt():
