@@ -113,7 +113,7 @@ class DnsClient:
 def _encode_query(name: str, qtype: str) -> bytes:
     """Return an encoded query without its leading id."""
     query = dnslib.DNSRecord.question(name, qtype)
-    # The targets of SRV records may not fit in 512 bytes, and a second name server delays its denials without EDNS.
+    # The targets of SRV records may not fit in 512 bytes.
     query.add_ar(dnslib.EDNS0(udp_len=EDNS_BYTES))
     return bytes(query.pack()[2:])
 

@@ -61,7 +61,7 @@ UNCONFIRMED: Final = Condition(
 class AddressInstaller:
     """The service addresses of a node or an edge. Run :meth:`run` as a task.
 
-    A host without the overlay installs nothing, but is the second name server of other hosts' containers.
+    A host without the overlay installs nothing, but may answer the callers of other hosts.
 
     Args:
         on_change: called when one of the attributes has changed.

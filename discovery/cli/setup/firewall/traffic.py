@@ -122,6 +122,9 @@ def needed(config: Config, around: Surroundings) -> list[Traffic]:
             traffic += _from_hosts("the nodes' probes", str(around.address), port, TCP, around.nodes, around)
     if any(port == DNS_PORT for _, port in _open_listeners(config.dns.listen)):
         traffic += _container_queries(around.engines)
+        if config.containers.overlay:
+            overlay = IPv4Network(config.containers.overlay)
+            traffic.append(Traffic("DNS from the containers of other hosts", overlay, OVERLAY_INTERFACE, DNS_PORT))
     if config.containers.overlay:
         if plan.may_tunnel(str(around.address), config.containers.overlay_public):
             traffic += _from_hosts("the overlay's tunnel", str(around.address), plan.PORT, UDP, hosts, around)
