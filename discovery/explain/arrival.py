@@ -14,13 +14,21 @@ from discovery.containers.model import resolvers
 from discovery.explain import instances
 from discovery.explain.facts import Facts, Finding, Json
 from discovery.text import brief
-from discovery.traffic import container_meta, reach
+from discovery.traffic import container_meta, nat, reach
 from discovery.traffic.hosts import Host
 from discovery.traffic.projects import CallerGroup
 
 _EPHEMERAL_PORT_MIN: Final = 32768  # a host reports such a port only if the container declares it
 _ON_THE_WAY: Final = frozenset(
-    {"overlay", "overlay_block", "overlay_firewall", "overlay_program", "overlay_tunnel", "connection_table"}
+    {
+        "overlay",
+        "overlay_block",
+        "overlay_firewall",
+        "overlay_program",
+        "overlay_tunnel",
+        "connection_table",
+        nat.CONDITION,
+    }
 )
 
 

@@ -10,7 +10,7 @@ from discovery.command import Put
 from discovery.containers.model import resolvers
 from discovery.explain import collect
 from discovery.reserved_keys import service_addresses
-from discovery.traffic import container_meta
+from discovery.traffic import container_meta, nat
 from discovery.traffic.projects import CallerGroup, ContainerService, GroupAddress, PrivateContainer
 from harness.fakes.container_hosts import DOCKER, container, host
 
@@ -149,6 +149,7 @@ async def test_replica_behind_a_silent_tunnel_leaves_the_calls_to_the_others(sit
     [
         ("h2", "overlay_firewall", "drops calls", None),
         ("h1", "overlay", "cannot set up the overlay", None),
+        ("h2", nat.CONDITION, "is behind NAT", None),
         ("h2", "overlay_tunnel", "has no tunnel to h1, which has a public address", None),
         ("h2", "overlay_tunnel", "keeps its tunnel to other hosts closed", None),
         ("h2", "overlay_tunnel", "has no tunnel to h3, which has a public address", True),
