@@ -3,23 +3,41 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import json
 import re
+import textwrap
 
 import pytest
 
 from discovery import limits
 from harness.cluster.container_site import TIMEOUT_S, Site, lookup, open_firewall
-from harness.cluster.debian_hosts import DOCKER_28, ENGINES, NETWORK_TOOLS, PODMAN, code_blocks, debian_hosts
+from harness.cluster.debian_hosts import (
+    DOCKER_28,
+    ENGINES,
+    GATEWAY,
+    NETWORK_TOOLS,
+    OUTSIDE_ADDRESS,
+    OUTSIDE_NAME,
+    PODMAN,
+    boot_all,
+    code_blocks,
+    debian_hosts,
+)
+from harness.cluster.hosts import NETWORK, run
 from harness.cluster.setup_hosts import join_commands
 from harness.containers.platform import units_with_the_engine
 from harness.containers.projects import cluster_addresses
-from harness.containers.workloads import ERROR, MUSL, call, import_images, start, steady_calls
+from harness.containers.workloads import ERROR, GLIBC, MUSL, call, import_images, start, steady_calls
+from harness.dev.tree import ROOT
 from harness.waiting import eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 
 GUIDE = "guides/containers.md"
+RECIPE = "deploy/private-network.md"
+PROJECT = "com.docker.compose.project=shop"
+BEHIND_NAT = "192.168.50.2"
 LAYERS = {"n1": [DOCKER_28, NETWORK_TOOLS], "worker": [PODMAN, NETWORK_TOOLS]}
 REFUSED = f"{ERROR}Connection refused"
 CONFIG = "/etc/discovery/discovery.toml"
@@ -553,22 +571,98 @@ def test_host_with_a_public_address_connects_only_its_own_containers(tmp_path):
         assert answer(edge, address).startswith(ERROR)
 
 
-def test_wireguard_connects_hosts_with_public_addresses(tmp_path):
-    with debian_hosts(tmp_path, list(LAYERS), LAYERS) as hosts:
-        node, edge = hosts
-        keys = [host.output("wg genkey | tee key; wg pubkey <key").split() for host in hosts]
-        for own, host in enumerate(hosts):
+@contextlib.contextmanager
+def hosts_with_nat(folder, layers):
+    """Boot hosts of which the second is behind NAT. Each of the others also has a public address."""
+    with debian_hosts(folder, list(layers), layers, boot=False) as hosts:
+        link = f"Address={BEHIND_NAT}/24\nGateway=192.168.50.1\nDNS={GATEWAY}\nLinkLocalAddressing=no\n"
+        hosts[1].write("/etc/systemd/network/eth0.network", f"[Match]\nName=eth0\n[Network]\n{link}")
+        hosts[1].address = BEHIND_NAT
+        gateway = """
+            ip address add 192.168.50.1/24 dev br0
+            ip address add 198.51.100.254/24 dev br0
+            echo 1 >/proc/sys/net/ipv4/ip_forward
+            nft 'table ip gateway {
+                chain out { type nat hook postrouting priority 100; ip saddr 192.168.50.2 masquerade; }
+                chain in { type filter hook forward priority 0; ip daddr 192.168.50.2 ct state new drop; }
+            }'
+        """
+        run("ip", "netns", "exec", hosts[0].network.bridge, "sh", "-ec", gateway)
+        boot_all(hosts)
+        for host in hosts:
             host.install()
-            host.output(f"ip address add 198.51.100.{own + 1}/24 dev eth0")
-            [text] = code_blocks(GUIDE, "Over WireGuard", "ini")
-            if host is edge:
-                text = text.replace(".2:", ".1:").replace(".2/32", ".1/32").replace(".1/24", ".2/24")
-            text = text.replace("OWN_PRIVATE_KEY", keys[own][0]).replace("PEER_PUBLIC_KEY", keys[1 - own][1])
-            host.write("/etc/wireguard/wg0.conf", text, 0o600)
+            if host is not hosts[1]:
+                host.output(f"ip address add 198.51.100.{host.number + 1}/24 dev eth0")
+        yield hosts
 
-        [commands] = code_blocks(GUIDE, "Over WireGuard")
-        edge.output(commands.splitlines()[0])
-        set_up(hosts, commands)
+
+def create_keys(hosts):
+    [command] = code_blocks(RECIPE, "Create the keys")
+    return {f"PUBLIC_KEY_OF_{host.name.upper()}": host.output(command).strip() for host in hosts}
+
+
+def with_keys(text, keys):
+    return re.sub(r"PUBLIC_KEY_OF_\w+", lambda match: keys[match[0]], text)
+
+
+def start_wireguard(hosts, files, keys):
+    for host, text in zip(hosts, files, strict=True):
+        host.write("/etc/wireguard/wg0.conf", with_keys(text, keys))
+        host.output(code_blocks(RECIPE, "Start WireGuard")[0])
+
+
+def blocks_in_steps(title):
+    """Return the code blocks in the numbered list of a section of the recipe."""
+    section = (ROOT / "docs" / RECIPE).read_text().split(f"# {title}\n")[1].split("\n#")[0]
+    return [textwrap.dedent(block) for block in re.findall(r"(?ms)^ +```\w+\n(.*?)^ +```$", section)]
+
+
+def test_host_behind_nat_is_named_and_works_once_the_cluster_has_moved_to_wireguard(tmp_path):
+    with hosts_with_nat(tmp_path, LAYERS) as hosts:
+        node, edge = hosts
+        cause = f"is behind NAT: it has the address {BEHIND_NAT}, but n1 sees its connections come from {GATEWAY}"
+        init = f"discovery init --systemd --container-network --address {node.address}"
+        join_node, join_edge = join_commands(node.output(init))
+
+        refused = edge.shell(join_node)
+        assert refused.returncode == 1
+        assert cause in refused.stderr
+        assert edge.shell(f"test -e {CONFIG}").returncode == 1
+
+        joined = edge.shell(join_edge)
+        assert joined.returncode == 0, joined.stderr
+        assert "is ready" not in joined.stdout
+        assert cause in joined.stderr
+        assert RECIPE in joined.stderr
+        wait_for_problem(hosts, f"worker {cause}")
+        eventually(lambda: node.shell("discovery status --json").stdout.count('"silent_peers"') == 2, TIMEOUT_S)
+        for host in hosts:
+            status = host.shell("discovery status").stdout
+            assert cause in status
+            assert "firewall" not in status
+
+        for host in hosts:
+            host.output("discovery setup-engine")
+        start_wireguard(hosts, code_blocks(RECIPE, "Describe the peers", "ini"), create_keys(hosts))
+        set_address, setup_engine = blocks_in_steps("Move an existing cluster")
+        node.output(set_address)
+        edge.output(node.output("discovery tokens join --edge --containers"))
+        edge.output(set_address)
+        for host in hosts:
+            host.output(setup_engine)
+            import_images(host, [MUSL])
+            start(host, f"on-{host.name}", service=f"on-{host.name}")
+        wait_for_calls(hosts)
+        assert "NAT" not in eventually(lambda: node.output("discovery status"), TIMEOUT_S, "a healthy cluster")
+
+
+def test_wireguard_connects_hosts_with_public_addresses_and_behind_nat(tmp_path):
+    with hosts_with_nat(tmp_path, LAYERS | {"n2": LAYERS["worker"]}) as (*hosts, later):
+        node, edge = hosts
+        keys = create_keys([*hosts, later])
+        files = code_blocks(RECIPE, "Describe the peers", "ini")
+        start_wireguard(hosts, files, keys)
+        set_up(hosts, code_blocks(RECIPE, "Create the cluster")[0])
         wait_for_calls(hosts)
         assert "dst 10.99.0.2" in node.output("bridge fdb show dev discovery0")
 
@@ -576,3 +670,57 @@ def test_wireguard_connects_hosts_with_public_addresses(tmp_path):
         node.output(f"docker run --detach --label discovery.service=large {MUSL} sh -c '{serve}'")
         download = "podman exec on-worker wget -qO- http://large/file | wc -c"
         eventually(lambda: int(edge.output(download)) == 5_000_000, TIMEOUT_S, "a whole download")
+
+        peer, load, invite = blocks_in_steps("Add a host")
+        _, peer_behind_nat = files[0].split("\n\n")
+        start_wireguard([later], [files[1].replace("10.99.0.2/24", "10.99.0.3/24") + peer_behind_nat], keys)
+        for host in hosts:
+            host.output(f"cat >>/etc/wireguard/wg0.conf; {load}", with_keys(peer, keys))
+        Site(later.engine, hosts).apply_engine_setting(later, later.output(node.output(invite)))
+        import_images(later, [MUSL])
+        start(later, "on-n2", service="on-n2")
+        wait_for_calls([*hosts, later])
+
+
+@pytest.mark.parametrize("layer", [DOCKER_28, PODMAN])
+def test_setting_keeps_the_search_domains_and_names_the_network_that_loses_dns(tmp_path, layer):
+    with debian_hosts(tmp_path, ["n1"], [layer]) as [host]:
+        engine = host.engine
+        short_name, _, domain = OUTSIDE_NAME.partition(".")
+        host.install()
+        host.output(f"resolvectl domain eth0 {domain}")
+        import_images(host, [MUSL, GLIBC])
+        host.output(f"{engine} network create own; {engine} network create --label {PROJECT} shop_default")
+        lan = f"--subnet {NETWORK}.0/24 --ip-range {NETWORK}.128/28 --gateway {GATEWAY} --opt parent=eth0"
+        host.output(f"{engine} network create --driver macvlan {lan} lan")
+        web = f"--label {PROJECT} --label com.docker.compose.service=web --label com.docker.compose.container-number=1"
+        callers = {"plain": "", "own": "--network own", "shop": f"--network shop_default {web}", "lan": "--network lan"}
+
+        def resolving():
+            """Return the callers that find the short name. Even without the setting, not all do."""
+            found = set()
+            for image, (name, options) in itertools.product((MUSL, GLIBC), callers.items()):
+                start(host, f"{image}-{name}", options, image=image)
+                if call(host, f"{image}-{name}", short_name, protocol="lookup") == {OUTSIDE_ADDRESS: 1}:
+                    found.add(f"{image}-{name}")
+            return found
+
+        before = resolving()
+        assert {f"{MUSL}-plain", f"{GLIBC}-plain", f"{GLIBC}-lan"} <= before
+        host.output(f"{engine} kill $({engine} ps --quiet); {engine} rm $({engine} ps --all --quiet)")
+        host.output("discovery init --systemd --container-network; discovery setup-resolver")
+
+        refused = host.shell("discovery setup-engine")
+        assert refused.returncode == 1
+        assert "lan (macvlan)" in refused.stderr
+        host.output("discovery setup-engine --yes")
+
+        callers["lan"] += f" --dns {GATEWAY}"  # the remedy
+        if engine == "podman":
+            callers["lan"] += " --volume /root/resolv.conf:/etc/resolv.conf:ro"
+            host.write("/root/resolv.conf", f"nameserver {GATEWAY}\nsearch {domain}\n")
+        assert before <= resolving()
+        assert f"{host.address}\n" not in host.output(f"{engine} exec {GLIBC}-lan cat /etc/resolv.conf")
+        start(host, "cut-off", "--network lan")
+        advice = "may not reach its name server: cut-off\n"
+        eventually(lambda: advice in host.shell("discovery status").stdout, TIMEOUT_S, "the advice")

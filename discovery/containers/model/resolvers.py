@@ -22,7 +22,8 @@ Flaw = Literal["servers", "search", "connected", "port", "network"]
 CONDITION: Final = "container_dns"
 NAMES_SHOWN_MAX: Final = 5
 OWN_SERVER_REMEDY: Final = (
-    "give each another name server with `dns:` in Compose or --dns, which then knows no service of the cluster"
+    "give each another name server with `dns:` in Compose or --dns, which then knows no service of the cluster. "
+    "Podman still asks the host first, so there also mount an /etc/resolv.conf with only that server"
 )
 _DNS_PORT: Final = 53
 _LAN_DRIVERS: Final = ("macvlan", "ipvlan")  # the kernel passes no packet between these and their parent interface

@@ -54,8 +54,8 @@ def check_conditions(facts: ClusterFacts) -> Iterator[Finding]:
     by_host = {agent["name"]: conditions_in(agent) for agent in facts.agents if agent["status"] == "alive"}
     for node in facts.reachable:
         known = by_host.get(node.id, [])
-        if "conditions" in node.cluster:  # only the nodes know that a host has a duplicate
-            known = [condition for condition in known if condition.name == "duplicate_id"]
+        if "conditions" in node.cluster:  # only the nodes know that a host has a duplicate, or is behind NAT
+            known = [condition for condition in known if condition.name in ("duplicate_id", nat.CONDITION)]
         by_host[node.id] = known + node.conditions
     is_silence_explained = bool(facts.empty_members) and not facts.has_leader  # the lost hosts are the silent ones
     silent_through_nat = _silent_through_nat(facts)

@@ -550,7 +550,9 @@ def test_host_behind_nat_replaces_the_findings_that_blame_a_firewall(silent_peer
         return {"name": name, "network": {"silent_peers": peers}, "conditions": msgspec.to_builtins(raised), **fields}
 
     agents = [edge("e1", ["e2"], cause, silent), edge("e2", silent_peers, silent)]
-    findings = diagnose(msgspec.structs.replace(facts_with(), agents=agents))
+    facts = facts_with()
+    own_edge = node("e1", {"conditions": [msgspec.to_builtins(silent)]})  # it does not know the cause
+    findings = diagnose(msgspec.structs.replace(facts, nodes=[*facts.nodes, own_edge], agents=agents))
 
     assert Finding.of("e1", cause) in findings
     assert Finding.of("e1", silent) not in findings
