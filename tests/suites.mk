@@ -18,7 +18,7 @@ ORDERED_FILES := $(SLOW_FILES) $(filter-out $(SLOW_FILES),$(PROCESS_FILES))
 INTEGRATION := $(filter tests/integration/%,$(ORDERED_FILES))
 
 # Split a part that takes more than 30 minutes on two cores. A file that no part names belongs to `drills` or `features`.
-LONG_PARTS := properties fleet hosts live_hosts maintenance year faults slow_links load containers container_calls engines names overlay network_faults service_addresses projects project_hosts environments old_kernel firewalls systemd packages arm64 kubernetes kubelets helm helm_hosts consul eureka migration grpc mesh calls guides browser python oldest fresh upgrades drills features
+LONG_PARTS := properties fleet hosts live_hosts maintenance year faults slow_links load containers container_calls engines names overlay network_faults service_addresses projects project_hosts clustered docker_29 environments old_kernel firewalls systemd packages arm64 kubernetes kubelets helm helm_hosts consul eureka migration grpc mesh calls guides browser python oldest fresh upgrades drills features
 LONG_fleet := $(call files,drills,fleet)
 LONG_hosts := $(call files,drills,agents checks closed_ports dead_hosts edge_hosts partitioned_hosts restore restore_hosts survived_cuts sites drill*)
 LONG_live_hosts := $(call files,drills,live_hosts)
@@ -37,10 +37,12 @@ LONG_network_faults := $(call files,drills,debian_network_faults)
 LONG_service_addresses := $(call files,drills,debian_service_addresses)
 LONG_projects := $(call files,drills,debian_projects debian_project_shapes)
 LONG_project_hosts := $(call files,drills,debian_project_hosts)
+LONG_clustered := $(call files,drills,debian_clustered)
+LONG_docker_29 := $(call files,drills,debian_docker_29)
 LONG_environments := $(call files,drills,debian_environments)
 LONG_old_kernel := $(call files,drills,old_kernel)
 LONG_firewalls := $(call files,drills,debian_firewalls)
-LONG_systemd = $(filter-out $(LONG_overlay) $(LONG_network_faults) $(LONG_service_addresses) $(LONG_projects) $(LONG_project_hosts) $(LONG_environments) $(LONG_firewalls) $(LONG_names) $(LONG_engines) $(LONG_upgrades),$(call files,drills,debian_*))
+LONG_systemd = $(filter-out $(LONG_overlay) $(LONG_network_faults) $(LONG_service_addresses) $(LONG_projects) $(LONG_project_hosts) $(LONG_clustered) $(LONG_docker_29) $(LONG_environments) $(LONG_firewalls) $(LONG_names) $(LONG_engines) $(LONG_upgrades),$(call files,drills,debian_*))
 LONG_packages := $(call files,drills,packages*)
 LONG_arm64 := $(call files,drills,arm64)
 LONG_kubernetes := $(call files,drills,kubernetes_export kubernetes_pods) $(call files,integration,kube*)

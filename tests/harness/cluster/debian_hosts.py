@@ -36,6 +36,8 @@ ENGINES: Final = "engines"
 """The layer with Docker 26, Compose, Buildx and Podman."""
 DOCKER_28: Final = "docker-28"
 """The layer with Docker 28.5 and Compose, from Debian testing."""
+DOCKER_29: Final = ("docker-29", DOCKER_28)
+"""The layers with the daemon of Docker 29.6, and the client, containerd and Compose of ``DOCKER_28``."""
 PODMAN: Final = "podman"
 """The layer with only Podman. Docker's firewall drops the packets that other hosts send to Podman's containers."""
 NETWORK_TOOLS: Final = "network-tools"

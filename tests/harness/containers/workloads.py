@@ -1,7 +1,7 @@
 """Images for hosts that boot, and calls by name that show which container answers. Nothing is downloaded.
 
-The images are made from the files of the layers ``workloads``, ``callers`` and ``postgres``. Each has busybox and the
-program of ``identity.c``.
+The images are made from the files of the layers ``workloads``, ``callers``, ``postgres`` and ``clustered``. Each has
+busybox and the program of ``identity.c``.
 """
 
 from __future__ import annotations
@@ -33,6 +33,10 @@ POSTGRES: Final = "postgres"
 
 Its data is in /data, and its ``cluster_name`` is ``$IDENTITY``. With ``$PRIMARY``, it starts as a standby of that.
 """
+ETCD: Final = "etcd"
+"""Debian's etcd and etcdctl. It exposes ports 2379 and 2380, and its settings are the variables ``ETCD_*``."""
+PATRONI: Final = "patroni"
+"""Debian's Patroni and PostgreSQL. It exposes ports 5432 and 8008, reads /etc/patroni.yml, and may write to /data."""
 APP: Final = "app"
 """Debian's psql and redis-cli. It exposes no port."""
 REPLICA: Final = "replica"
@@ -84,6 +88,18 @@ echo "host all all ${TRUSTED:-all} trust" >/data/pg_hba.conf
 echo "host replication all all trust" >>/data/pg_hba.conf
 exec postgres -D /data -h 0.0.0.0 -k /tmp -c fsync=off -c track_commit_timestamp=on \\
     -c "cluster_name=$IDENTITY"'"""
+_ADD_ETCD: Final = "add /usr/bin/etcd; add /usr/bin/etcdctl"
+_ADD_PATRONI: Final = f"""
+{_ADD_POSTGRES}
+for program in pg_controldata pg_ctl pg_isready pg_rewind pg_waldump; do
+    add /usr/lib/postgresql/*/bin/$program
+    ln -s /usr/lib/postgresql/*/bin/$program bin/
+done
+add /usr/bin/python3
+cp -a --parents /usr/bin/patroni /usr/bin/patronictl /usr/lib/python3* .
+for module in $(find /usr/lib/python3* -name '*.so'); do add $module; done
+"""
+_RUN_PATRONI: Final = "su -p -s /bin/sh postgres -c 'exec patroni /etc/patroni.yml'"
 _ADD_STEADY: Final = "cp /tmp/steady bin/"
 _ADD_CALLERS: Final = f"""
 {_ADD_NGINX}
@@ -98,12 +114,15 @@ javac -d java /tmp/Steady.java
 _STEADY: Final = CLIENTS / "bin/steady"
 _STEADY_JAVA: Final = Path(__file__).with_name("Steady.java")
 _WITH_POSTGRES: Final = ("postgres", "workloads", "debian")
+_CLUSTERED: Final = ("clustered", *_WITH_POSTGRES)
 _RECIPES: Final = {
     MUSL: _Recipe("musl-gcc -static", "", "80/tcp 80/udp", _SERVE),
     GLIBC: _Recipe("gcc", "add /usr/bin/getent", "80/tcp 80/udp", _SERVE),
     NGINX: _Recipe("gcc", _ADD_NGINX, "80/tcp", "nginx -g 'daemon off; error_log stderr;'"),
     REDIS: _Recipe("gcc", _ADD_REDIS, "6379/tcp", "redis-server --protected-mode no"),
     POSTGRES: _Recipe("gcc", _ADD_POSTGRES, "5432/tcp", _RUN_POSTGRES, _WITH_POSTGRES),
+    ETCD: _Recipe("gcc", _ADD_ETCD, "2379/tcp 2380/tcp", "etcd", _CLUSTERED),
+    PATRONI: _Recipe("gcc", _ADD_PATRONI, "5432/tcp 8008/tcp", _RUN_PATRONI, _CLUSTERED),
     APP: _Recipe("gcc", _ADD_APP, "", _SERVE, _WITH_POSTGRES),
     REPLICA: _Recipe("musl-gcc -static", _ADD_STEADY, "80/tcp 80/udp 9000/tcp", "steady serve", inputs=(_STEADY,)),
     CALLERS: _Recipe("gcc", _ADD_CALLERS, "", "sh", ("callers", "workloads", "debian"), (_STEADY, _STEADY_JAVA)),
