@@ -30,6 +30,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 
 LAYERS = {"n1": [DOCKER_28], "n2": [ENGINES], "n3": [DOCKER_28]}
 FAILING_S_MAX = 2
+WATCHED_S = 10
 OUTAGE_S = 120
 SERVE = f"identity serve $$IDENTITY {PORT}"
 WRAPPED = {"image": MUSL, "command": ["sh", "-c", f"{SERVE}; sleep 9999"], "labels": REPLICAS, "init": True}
@@ -71,8 +72,8 @@ def test_killed_server_fails_calls_for_at_most_two_seconds(hosts, keys):
         victim = shop.container(n2, "api")
 
         started_s = time.time()
-        victim.output("killall identity")
-        time.sleep(10)
+        victim.output("killall identity; until pidof sleep; do :; done")
+        throughout(lambda: victim.output("pidof sleep"), WATCHED_S, "the container without its server")
 
         for host, caller in callers.items():
             results = [(at_s, result) for at_s, result in timed_results(host, caller) if at_s > started_s]
@@ -88,11 +89,11 @@ def test_killed_server_fails_calls_for_at_most_two_seconds(hosts, keys):
 
 def test_side_port_takes_no_replica_out_and_host_networking_gets_its_share(hosts):
     n1, n2, n3 = hosts
-    services = {"api": WRAPPED | {"network_mode": "${MODE:-}"}, "client": stand_in()}
-    with project("side", services) as side:
-        side.variables[n3] = "MODE=host"
-        for host in hosts:
+    on_host = project("side", {"api": WRAPPED | {"network_mode": "host"}})
+    with project("side", {"api": WRAPPED, "client": stand_in()}) as side, on_host as third:
+        for host in (n1, n2):
             side.up(host, "api")
+        third.up(n3, "api")
         side.up(n1, "client")
         client, debugged = side.container(n1, "client"), side.container(n2, "api")
         everyone = [f"api.side@{host.name}" for host in hosts]
@@ -153,12 +154,11 @@ def test_containers_have_dockers_names_and_call_from_their_own_address(hosts):
 
         [own_address] = cluster_addresses(n3, "client", "names")
 
-        def source():
-            n1.output(f"docker exec --detach {blue.id} sh -c 'nc -lvn -p 9000 2>/tmp/seen'")
-            eventually(lambda: client.output("echo | nc -w1 blue 9000") == "", TIMEOUT_S, "the listener")
-            return blue.output("cat /tmp/seen")
+        def is_seen():
+            client.call("blue")
+            return f" {own_address}:" in blue.output("netstat -tn")  # closed connections stay listed for a minute
 
-        eventually(lambda: f"{own_address}]" in source().replace(":", "]"), TIMEOUT_S, "the client's own address")
+        eventually(is_seen, TIMEOUT_S, "the client's own address")
         assert "names-client-1.client.names.svc.cluster.local" in blue.output(f"nslookup {own_address}")
         blue.wait_for(own_address, "client.names@n3")
 
@@ -194,7 +194,7 @@ def test_names_outlast_the_daemon_of_the_first_host(hosts):
             started_s = time.time()
             n1.output("systemctl stop discovery")
             try:
-                time.sleep(OUTAGE_S)
+                throughout(lambda: set(web.call("db.shop")) == {"db.shop@n2"}, OUTAGE_S, "the calls")
                 assert set(web.call("web.shop")) == {"web.shop@n1"}
                 job = f"run --rm --no-deps --no-TTY {GLIBC} identity http db {PORT} 1 0"
                 assert shop.compose(n1, job).strip() == "db.shop@n2"
