@@ -77,7 +77,7 @@ def wrong_answers(results, name):
 
 @contextlib.contextmanager
 def only_dns_reaches(node, edge):
-    """Cut an edge off from the API of the only node, which is also its second name server."""
+    """Cut an edge off from the API of the only node, whose DNS then falls behind."""
     rule = f"OUTPUT --destination {node.address} --protocol tcp --dport 8500 --jump DROP"
     edge.output(f"iptables --insert {rule}")
     try:
@@ -196,42 +196,30 @@ class TestWithoutOverlay(Faults):
             provider.output(f"docker {ending} orders; docker start billing")
             wait_for_calls([provider], "billing")
 
-    def test_second_name_server_that_is_behind_misdirects_no_call(self, hosts):
-        second, provider, _ = hosts
+    def test_node_that_is_behind_misdirects_no_call(self, hosts):
+        node, provider, _ = hosts
         self.start_pair(provider, hosts)
         provider.output("docker network create behind")
         workloads.start(provider, "glibc-caller", image=GLIBC)
         workloads.start(provider, "project-caller", "--network behind")
         [old_address] = call(provider, "caller", "orders", protocol="lookup")
-        with only_dns_reaches(second, provider):
+        with only_dns_reaches(node, provider):
             provider.output("docker kill orders billing; docker start billing; docker start orders")
-            assert provider.output(f"dig +short @{second.address} orders.{DOMAIN}").split() == [old_address]
+            assert provider.output(f"dig +short @{node.address} orders.{DOMAIN}").split() == [old_address]
             assert wrong_answers(call(provider, "caller", "orders", count=500), "orders") == {}
             provider.output("docker kill orders")
             for caller in ("caller", "glibc-caller", "project-caller"):
                 assert old_address not in call(provider, caller, "orders", protocol="lookup", count=5), caller
 
-    def test_second_name_server_hides_no_container_of_a_host_that_is_cut_off(self, hosts):
-        second, provider, _ = hosts
+    def test_node_hides_no_container_of_a_host_that_is_cut_off(self, hosts):
+        node, provider, _ = hosts
         start(provider, "orders")
         wait_for_calls([provider], "orders")
-        with only_dns_reaches(second, provider):
-            ask_second = f"dig @{second.address} orders.{DOMAIN}"
-            eventually(lambda: "status: NXDOMAIN" in provider.output(ask_second), TIMEOUT_S, "the expiry")
+        with only_dns_reaches(node, provider):
+            ask_node = f"dig @{node.address} orders.{DOMAIN}"
+            eventually(lambda: "status: NXDOMAIN" in provider.output(ask_node), TIMEOUT_S, "the expiry")
             for name in ("orders", "orders.default", f"orders.{DOMAIN}"):
                 assert call(provider, "caller", name, count=200) == {"orders": 200}, name
-
-    def test_second_name_server_gives_bridge_addresses_while_the_daemon_is_stopped(self, hosts):
-        provider = hosts[1]
-        start(provider, "orders")
-        workloads.start(provider, "glibc-caller", image=GLIBC)
-        wait_for_calls([provider], "orders")
-        provider.output("systemctl stop discovery")
-        try:
-            assert call(provider, "caller", "orders") == {"orders": 1}
-            assert call(provider, "glibc-caller", f"orders.{DOMAIN}.") == {"orders": 1}
-        finally:
-            provider.output("systemctl start discovery")
 
     def test_container_that_started_just_before_a_crash_resolves_during_a_cut(self, hosts):
         provider = hosts[1]

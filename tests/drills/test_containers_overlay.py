@@ -179,7 +179,7 @@ def test_caller_that_resolved_once_follows_a_recreated_provider(tmp_path):
         [address] = eventually(lambda: resolve_on(worker, caller, "web"), TIMEOUT_S, "an address of web")
         assert address == json.loads(n1.run("discovery service show web --json"))["address"]
         assert call(caller, address) == "first"
-        eventually(lambda: resolve_on(n1, caller, "web") == [address], TIMEOUT_S, "the second name server")
+        eventually(lambda: resolve_on(n1, caller, "web") == [address], TIMEOUT_S, "the address at the node")
 
         first.remove()
         start(n1, "billing")

@@ -1,6 +1,6 @@
 """Staging and production share a cluster and all names, but no call.
 
-The only node is in staging. It is thus the second name server of production's containers.
+The only node is in staging. Its daemon thus answers production's containers while their own is stopped.
 """
 
 from __future__ import annotations

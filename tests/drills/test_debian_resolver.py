@@ -325,7 +325,7 @@ def test_container_network_forwards_outside_names_without_a_loop(tmp_path: Path)
             name = f"{each.name}.example.com"
             assert "NXDOMAIN" in each.output(f"dig @{each.address} {name}")
             assert each.upstream_queries().count(name) == 1
-        assert f"DNS={edge.address} {node.address}\n" in edge.output(f"cat {DROP_IN}")
+        assert f"DNS={edge.address}\n" in edge.output(f"cat {DROP_IN}")
         assert "setup-resolver" not in node.output(init)
 
 

@@ -63,7 +63,7 @@ ProtectProc=default
 """
 _FOR_QUADLETS: Final = f"""\
 [Unit]
-# After a reboot, a container's second name server may still have the addresses from before.
+# After a reboot, a host that answers in place of the daemon may still have the addresses from before.
 After={UNIT.name}
 """
 
