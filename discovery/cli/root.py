@@ -49,6 +49,7 @@ COMMANDS: Final = {
         "services": ("services.catalog:services", "List the services in a namespace."),
         "instances": ("services.catalog:instances", "List instances, their hosts, and why they are not ready."),
         "explain": ("services.explain:explain", "Explain why a service is down, or how a name resolves."),
+        "calls": ("services.calls:calls", "List who calls each service, and who is refused."),
         "run": ("services.run:run", "Run a command and keep it registered while it runs."),
         "register": ("services.instance:register", "Register or replace an instance of a service."),
         "deregister": ("services.instance:deregister", "Remove an instance of a service."),

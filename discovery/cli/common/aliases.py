@@ -26,7 +26,7 @@ _TAKE_A_NAME: Final = ("instances", "events")
 READS: Final = frozenset(
     """services instances namespaces resolve explain events watch status members leader settings audit whoami health
     check-config completion manual version help list get show export inspect verify xds service kv tokens certs snapshot
-    sync issuers""".split()  # noqa: SIM905
+    sync issuers calls""".split()  # noqa: SIM905
 )
 """The commands that change nothing by default, and the groups that have such a command."""
 

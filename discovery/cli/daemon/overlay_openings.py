@@ -10,9 +10,11 @@ from typing import Any, Final
 
 import click
 
-from discovery.cli.common import options, output
+from discovery import limits
+from discovery.cli.common import callers, options, output
 from discovery.cli.common.command import Command
 from discovery.client import http
+from discovery.client.service_names import Service
 
 # The commands import most modules late, to keep --help and completion quick.
 
@@ -88,11 +90,48 @@ def close_target(target: str, caller: str, as_json: bool, client: http.Client) -
     response = client.write("DELETE", http.path("overlay", "openings", target, caller))
     is_missing = response.status == HTTPStatus.NOT_FOUND
     output.require_success(response, "`discovery overlay list` shows the openings" if is_missing else "")
-    for each in (options.read_optional(client, http.path("overlay")) or {}).get("openings", ()):
+    remaining = (options.read_optional(client, http.path("overlay")) or {}).get("openings", ())
+    for each in remaining:
         if each["target"] in ("*", target.rpartition(".")[2], target) and each["caller"] in ("*", caller):
             command = shlex.join(["discovery", "overlay", "close", each["target"], "--to", each["caller"]])
             output.warn(f"a wider opening still applies; to remove it, run `{command}`")
     output.show({"target": target, "caller": caller}, f"removed the opening of {target} to {caller}", as_json)
+    callers.note_selected(client, lambda rows: _needing(client, rows, (target, caller), remaining))
+
+
+def _needing(
+    client: http.Client, rows: Sequence[callers.Row], closed: tuple[str, str], remaining: Sequence[Mapping[str, str]]
+) -> list[callers.Row]:
+    """Return the calls that only the closed opening allowed: no label, shared port, network or other opening does."""
+    from discovery.traffic import projects
+
+    rows = [row for row in rows if closed[1] in (projects.EVERY, row["caller"]["project"])]
+    if not rows:
+        return []
+    namespace = callers.narrowing({callers.callee(row) for row in rows}).get("namespace") or None
+    page = callers.read_briefly(client, http.path("instances"), namespace=namespace, limit=limits.LIST_LIMIT_MAX)
+    if not page:
+        output.hint(callers.UNKNOWN)
+        return []
+    containers: dict[Service, dict[str, projects.PrivateContainer]] = {}
+    for each in page["instances"]:
+        if container := projects.from_meta(each["meta"]):
+            containers.setdefault(callers.callee(each), {})[each.get("host", "")] = container
+    after = [projects.Opening(each["target"], each["caller"]) for each in remaining]
+
+    def is_needing(row: callers.Row) -> bool:
+        caller = row["caller"]
+        servers = containers.get(callers.callee(row), {})
+        if not servers or (caller["kind"] == "host" and row["hosts"] == list(servers)):  # a host reaches its own
+            return False
+        server = next(iter(servers.values()))
+        # Networks matter only within a project. A caller without an instance is assumed to share one.
+        networks = next(iter(containers.get(callers.callee(caller), servers).values())).group.networks
+        group = projects.CallerGroup(caller["project"], networks) if caller["project"] else None
+        is_refused = projects.decide(group, server, row["port"], after) not in projects.ALLOWING
+        return is_refused and server.opens_every_port(group, [projects.Opening(*closed)]) is not None
+
+    return list(filter(is_needing, rows))
 
 
 def _about_unknown_names(agents: Sequence[Mapping[str, Any]], names: Sequence[str]) -> Iterator[str]:

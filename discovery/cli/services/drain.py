@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple
 
 import click
 
-from discovery.cli.common import options, output, targets
+from discovery.cli.common import callers, options, output, targets
 from discovery.cli.common.command import Command, Group, is_given
 from discovery.cli.services import listing
 from discovery.client import http
@@ -211,6 +211,7 @@ def _change(
             if is_host_maintenance and not effect:
                 _require_agent(client, selection.host or "")
             _show_effect(effect, as_json, may_be_empty=is_host_maintenance)
+            callers.note_affected(client, map(_service_of, effect))
             return
         if body := options.read_optional(client, effect_path):  # its failure must not prevent the hold
             _warn_of_effect(body["services"])
@@ -245,6 +246,8 @@ def _change(
         output.fail("no instance matches", hint="`discovery instances` lists them")
     if as_json:
         output.print_json({"instances": [each for each in results if each["status"] != _ABSENT]})
+    if kind != "weight" and not resume:
+        callers.note_affected(client, map(_service_of, results))
 
 
 def _effect_path(selection: Selection, is_host_maintenance: bool) -> str:
@@ -325,6 +328,7 @@ def _change_host(
         click.echo(_describe(old, after, "host_maintenance", is_ending=bool(resume)))
     if not resume:
         output.hint(f"later instances on {host} start in maintenance")
+        callers.note_affected(client, map(_service_of, instances))
     elif is_in_maintenance:
         output.hint(f"the maintenance of host {host} has ended")
     else:

@@ -13,7 +13,7 @@ from typing import Final
 import click
 
 from discovery.access import mesh
-from discovery.cli.common import options, output
+from discovery.cli.common import callers, options, output
 from discovery.cli.common.command import Command
 from discovery.cli.services import explain_text
 from discovery.client.http import Client
@@ -114,7 +114,8 @@ def explain(
 
     NAME is a short name (web, web.default, default/web), a full name, an alias, a Consul name or any other DNS name.
     The result starts with the cause and its remedy. It then lists the instances with their checks, the rules that
-    chose among them, recent removals and similar names. It also tells whether this host's resolver reaches the cluster.
+    chose among them, recent callers and removals, and similar names. It also tells whether this host's resolver reaches
+    the cluster.
     Exits with 0 if the name resolves, and otherwise with 1. With --from SERVICE or HOST, it exits with 0 if that caller
     may call NAME, or NAME:PORT.
     """
@@ -129,7 +130,11 @@ def explain(
         facts.host = collect.inspect_host(facts, collect.system_resolver, timeout_s)
     facts.refusal_note = output.refusal_note()
     explanation = diagnosis.diagnose(facts)
-    output.show(dataclasses.asdict(explanation), explain_text.render(explanation, verbose=verbose), as_json)
+    calls = None
+    if service := explanation.service:
+        calls = callers.read_briefly(client, callers.PATH, namespace=service["namespace"], service=service["name"])
+    document = dataclasses.asdict(explanation) | {"callers": calls or None}
+    output.show(document, explain_text.render(explanation, calls, verbose=verbose), as_json)
     report = explanation.call or explanation.mesh
     if not (report.may_call if caller and report else explanation.resolves):
         sys.exit(1)

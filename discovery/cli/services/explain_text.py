@@ -6,7 +6,7 @@ import textwrap
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from discovery.cli.common import output
+from discovery.cli.common import callers, output
 from discovery.explain import policy
 from discovery.explain.diagnosis import Explanation
 from discovery.explain.facts import Finding, Host, Json
@@ -26,7 +26,7 @@ class _TableRow(str):
     __slots__ = ()
 
 
-def render(explanation: Explanation, *, verbose: bool = False) -> str:
+def render(explanation: Explanation, calls: Json | None = None, *, verbose: bool = False) -> str:
     """Return the verdict and the findings, followed by each section of details that has content."""
     shows_resolver = verbose or explanation.kind == "outside"
     findings = explanation.findings if shows_resolver else _without_resolver_details(explanation)
@@ -36,6 +36,7 @@ def render(explanation: Explanation, *, verbose: bool = False) -> str:
         f"DNS answer of {explanation.server}": _answers(explanation),
         _selection_heading(explanation): _selection(explanation),
         _instances_heading(explanation): _instances(explanation),
+        "Recent callers": _callers(calls or {}),
         "Mesh": _mesh(explanation),
         "Other sites": _sites(explanation),
         "Recently removed": _removals(explanation),
@@ -129,6 +130,14 @@ def _instances(explanation: Explanation) -> Iterator[str]:
                 text = text if text.startswith(check["name"]) else f"{check['name']}: {text}".removesuffix(": ")
                 status = "still passing, but its last probe failed" if has_failed_probe(check) else check["status"]
                 yield f"  check {status}: {text}"
+
+
+def _callers(calls: Json) -> Iterator[str]:
+    if rows := callers.latest_first(calls.get("calls", ())):
+        yield from callers.table(rows[: callers.LISTED_MAX]).split("\n")
+        if len(rows) > callers.LISTED_MAX:
+            yield f"and {len(rows) - callers.LISTED_MAX:,} more"
+        yield f"Not every call is counted. For details, run: discovery calls {callers.callee(rows[0])}"
 
 
 def _mesh(explanation: Explanation) -> Iterator[str]:

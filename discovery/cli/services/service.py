@@ -14,7 +14,7 @@ from click.shell_completion import CompletionItem
 
 from discovery import limits, service_settings
 from discovery.access import mesh
-from discovery.cli.common import options, output, targets
+from discovery.cli.common import callers, options, output, targets
 from discovery.cli.common.command import CONNECTION_SECTION, Group
 from discovery.cli.services import listing, split
 from discovery.client import http
@@ -364,6 +364,8 @@ def promote(
         output.note(copies.STILL_RUNS)
         if force:
             output.note("On a host that cannot be reached, its neighbors can call it until that host hears of this.")
+    if before.get("active_host") != host:
+        callers.note_affected(client, [target])
 
 
 def _update(

@@ -7,8 +7,15 @@ from collections.abc import Callable
 import pytest
 from click.testing import CliRunner, Result
 
+from discovery.cli.common import callers
 from discovery.cli.root import group
 from harness.fakes import http_server
+
+
+@pytest.fixture(autouse=True)
+def patience_for_callers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep a busy machine from adding the hint about a late answer to a command's output."""
+    monkeypatch.setattr(callers, "WAIT_S", 30)
 
 
 @pytest.fixture

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import json
+import time
+from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
 from discovery import feature_levels
 from discovery.command import MarkHost
 from discovery.model import Instance, Mirror
+from discovery.traffic.calls import CallerName, Tally, Update
 from harness.api.registry import MemoryRegistry
 from harness.api.server import serving
 from harness.cluster.cli import run_cli
@@ -23,6 +27,8 @@ def registry():
     registry = MemoryRegistry()
     registry.enable_agents()
     registry.level = registry.apply_level = feature_levels.LEVEL
+    calls = SimpleNamespace(gather=mock.AsyncMock(return_value={}))
+    registry.agents = SimpleNamespace(calls=calls, claims=None, lags=mock.AsyncMock(return_value={}))
     return registry
 
 
@@ -136,3 +142,49 @@ def test_drain_works_with_a_server_that_cannot_tell_the_effect(server, cli):
 
     server.respond_with(*reads)
     assert cli("drain", "web", "a", "--dry-run").exit_code == 1
+
+
+def count_calls(registry, *services):
+    """Let the host h2 report that blog/app called these services a minute ago, and return the mock that is asked."""
+    caller = CallerName("service", "blog", "app", "blog")
+    seen_ms = int(time.time() - 61) * 1000
+    tallies = [Tally("default", name, "80/tcp", caller, connections=7, last_seen_ms=seen_ms) for name in services]
+    registry.agents.calls.gather.return_value = {"h2": Update("run", 0, 1, tallies=tuple(tallies))}
+    return registry.agents.calls.gather
+
+
+@pytest.mark.parametrize(
+    ("line", "services"),
+    [
+        ("drain --host h1", ["db", "web"]),
+        ("drain web w1 --dry-run", ["web"]),
+        ("maintenance on db d1", ["db"]),
+        ("maintenance on --host h1", ["db", "web"]),
+        ("maintenance on --host h2 --dry-run", ["web"]),
+        ("service promote web --host h2 --force", ["web"]),
+        ("undrain --host h1", []),
+        ("maintenance off --host h1", []),
+        ("weight set 5 web w1", []),
+    ],
+)
+async def test_change_names_the_callers_of_its_services_after_one_request(api, registry, line, services):
+    gather = count_calls(registry, "db", "other", "web")
+
+    result = await run(api, line)
+
+    notes = [each for each in result.stderr.splitlines() if "affects" in each]
+    assert notes == [f"note: this affects the callers of default/{name}: blog/app (1 min ago)" for name in services]
+    assert gather.await_count == (1 if services else 0)
+    assert "blog" not in result.stdout
+
+
+async def test_long_list_of_services_is_cut_short(api, registry):
+    names = [f"s{number:02}" for number in range(17)]
+    for name in names:
+        registry.register(Instance("default", name, "a", ("10.0.0.2",), host="h2"))
+    count_calls(registry, *names)
+
+    lines = (await run(api, "drain --host h2 --dry-run")).stderr.splitlines()
+
+    assert sum("blog/app" in line for line in lines) == 10
+    assert lines[-2].endswith("default/s14 and 2 more")

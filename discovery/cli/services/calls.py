@@ -1,0 +1,70 @@
+"""``calls``: list who calls each service, and who is refused."""
+
+from __future__ import annotations
+
+import shlex
+import time
+from http import HTTPStatus
+from typing import Final
+
+import click
+
+from discovery.cli.common import callers, options, output, targets
+from discovery.cli.common.command import Command, is_given
+from discovery.client import http
+from discovery.naming import environments
+from discovery.traffic.projects import EVERY
+
+UNSEEN: Final = (
+    "hosts do not see calls that Docker carries on one bridge, or calls to a published port or a program's own address"
+)
+_CURRENT_MS: Final = 300_000
+_REPORT_SKEW_MS: Final = 10_000  # a row merges the reports of several hosts
+
+
+@click.command(cls=Command)
+@options.service_argument("service", required=False)
+@options.namespace
+@options.client
+def calls(service: str | None, namespace: str, as_json: bool, client: http.Client) -> None:
+    """List who calls each service, and who is refused.
+
+    Without SERVICE or --namespace, the list covers the whole cluster. Each host with the container network counts its
+    new connections since it booted, including the refused ones. A connection that stays open is seen only once.
+    """
+    target = None if service is None else targets.service(service, namespace)
+    only_namespace = namespace.lower() if is_given("namespace") else None
+    query = callers.narrowing([target]) if target else {"namespace": only_namespace}
+    response = client.get(http.with_query(callers.PATH, query))
+    if response.status == HTTPStatus.NOT_FOUND:
+        output.fail(f"{response.server}, or the node behind it, is too old to count calls", hint="upgrade the cluster")
+    body = output.require_success(response).json()
+    rows = body["calls"]
+    if target and not rows and client.get(target.path()).status == HTTPStatus.NOT_FOUND:
+        output.fail(f"{target} does not exist", hint=f"`discovery explain {target}` lists similar names")
+    if as_json:
+        output.print_json(body)
+        return
+
+    scope = target or only_namespace
+    click.echo(callers.table(rows) if rows else f"no call {f'to {scope} ' if scope else ''}has been counted")
+    callers.warn_of_gaps(body)
+    output.note(f"note: {UNSEEN}")
+    now_ms = time.time() * 1000
+    hints = dict.fromkeys(filter(None, (_opening_hint(row, now_ms) for row in callers.latest_first(rows))))
+    for hint in list(hints)[: callers.LISTED_MAX]:
+        output.hint(hint)
+
+
+def _opening_hint(row: callers.Row, now_ms: float) -> str:
+    """Say how to let a caller in, if a private project still refuses it. Otherwise return an empty string."""
+    caller = row["caller"]
+    is_current = row["last_refused_ms"] >= max(now_ms - _CURRENT_MS, row["last_seen_ms"] - _REPORT_SKEW_MS)
+    if not (is_current and row["service"] and row["reasons"].get("private")) or caller["kind"] == "hidden":
+        return ""
+    *prefix, project = row["namespace"].split(environments.SEPARATOR, 1)
+    environment = "".join(prefix)
+    if caller["project"] and caller["namespace"] != environments.namespace_in(environment, caller["project"]):
+        return ""  # no opening applies between two environments
+    command = f"discovery overlay open {row['service']}.{project} --to {shlex.quote(caller['project'] or EVERY)}"
+    return f"to let {caller['project'] or 'all containers and hosts'} call {callers.callee(row)}, run `{command}`"
