@@ -18,7 +18,6 @@ from discovery.traffic import container_meta, nat, reach
 from discovery.traffic.hosts import Host
 from discovery.traffic.projects import CallerGroup
 
-_EPHEMERAL_PORT_MIN: Final = 32768  # a host reports such a port only if the container declares it
 _ON_THE_WAY: Final = frozenset(
     {
         "overlay",
@@ -127,5 +126,5 @@ def _is_closed(port: int, view: Json) -> bool:
     listening = container_meta.listening_ports(view["meta"])
     declared = {f"{each['port']}/{each['protocol']}" for each in view["ports"]}
     declared.update(view["meta"].get(reach.CLUSTER_PORTS, "").split(","))
-    is_reported = f"{port}/tcp" in declared or (0 < port < _EPHEMERAL_PORT_MIN and f"{port}/udp" not in declared)
+    is_reported = f"{port}/tcp" in declared or (port > 0 and f"{port}/udp" not in declared)
     return is_reported and listening is not None and f"{port}/tcp" not in listening

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import math
 import zlib
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from fractions import Fraction
 from typing import Final, Literal, NamedTuple
@@ -36,6 +37,7 @@ Reason = Literal[
 - ``local_address``: its address is not that of another machine, or lies in a container bridge or the overlay's range.
 """
 _OF_WHOLE_SERVICE: Final[tuple[Reason, ...]] = ("host_name", "ipv6", "networks")
+_UNDECLARED_PORTS_MAX: Final = 16
 NOT_REMOTE: Final = ("0.0.0.0/8", "127.0.0.0/8", "169.254.0.0/16", "224.0.0.0/3")
 """The addresses to which no call is ever translated."""
 ANY_PORT: Final = "any"
@@ -174,8 +176,11 @@ def _with_closed_ports(by_port: dict[str, list[Instance]]) -> dict[str, list[Ins
     """
     specs = {spec.id: spec for serving in by_port.values() for spec in serving}
     listening = {id: container_meta.listening_ports(dict(spec.meta)) for id, spec in specs.items()}
+    listeners = Counter(port for ports in filter(None, listening.values()) for port in ports)
+    # Some programs also listen on a random port, so each replica has another.
+    usual = sorted(listeners, key=lambda port: (-listeners[port], len(port), port))[:_UNDECLARED_PORTS_MAX]
     marked = dict(by_port)
-    for port in frozenset().union(*filter(None, listening.values())):
+    for port in {*usual, *(listeners.keys() & by_port.keys())}:
         serving = by_port.get(port) or by_port.get(ANY_PORT, [])
         closed = {spec.id for spec in serving if (ports := listening[spec.id]) is not None and port not in ports}
         if closed:

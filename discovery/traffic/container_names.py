@@ -78,7 +78,13 @@ class ContainerNames:
         return names.get(name, {name})
 
     def containers_named(
-        self, project: bytes, service: bytes, name: bytes, registered: Sequence[Instance]
+        self,
+        project: bytes,
+        service: bytes,
+        name: bytes,
+        registered: Sequence[Instance],
+        *,
+        is_replicated: bool = False,
     ) -> list[Instance] | None:
         """Return the registered containers of a service that have a name, or ``None`` if it is that of them all."""
         if name == service:
@@ -87,7 +93,9 @@ class ContainerNames:
         named = [spec for spec in registered if text in _own_names(spec)]
         hostnames = self._hostnames.get((project, service), ())
         is_reported = service in self.by_project.get(project, {}).get(name, ())
-        is_one_of_several = (text in hostnames and len(hostnames) > 1) or 0 < len(named) < len(registered)
+        # The next replica may have another host name, and a caller may keep the answer.
+        may_differ = len(hostnames) > 1 or (is_replicated and len(registered) <= 1)
+        is_one_of_several = (text in hostnames and may_differ) or 0 < len(named) < len(registered)
         return None if is_reported and not is_one_of_several else named
 
     def is_on_network_of(self, caller: CallerGroup, service: bytes) -> bool:

@@ -86,11 +86,13 @@ class AddressState(msgspec.Struct, frozen=True, omit_defaults=True):
         is_default: the cluster's setting.
         installed_revision: this host's kernel has the addresses up to this revision.
         failed_hosts: the hosts with service addresses whose agents have failed.
+        overlay_range: that of this host, or empty.
     """
 
     is_default: bool = False
     installed_revision: int = 0
     failed_hosts: tuple[str, ...] = ()
+    overlay_range: str = ""
 
 
 class Host(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -284,6 +286,10 @@ class Hosts:
         if len(holders) > 1:  # an address that many hosts have identifies none, unless an agent advertises it
             holders = [host for host in holders if host.address == address]
         return max(holders, key=_knowledge, default=None) or self.through_tunnel(address)
+
+    def is_from_tunnel(self, address: str) -> bool:
+        """Return whether an address is in the overlay's range."""
+        return self.own is not None and reach.is_within(address, (self.own.service_addresses.overlay_range,))
 
     def through_tunnel(self, address: str) -> Host | None:
         """Return the other host that has an address in its block. Its containers ask while its daemon is stopped."""

@@ -12,6 +12,7 @@ from typing import Final, Literal
 import msgspec
 
 from discovery import limits
+from discovery.model import Instance
 
 EVERY: Final = "*"
 """Stands for all projects, or for all callers."""
@@ -149,6 +150,15 @@ def is_last_resort(status: str, priority: int, meta: Mapping[str, str], *, has_s
     """
     is_standby = priority > 0 and not has_sole_host
     return status == "not_ready" and PROJECT in meta and not is_standby
+
+
+def last_resorts(specs: Iterable[Instance], *, has_sole_host: bool) -> list[Instance]:
+    """Return those of a service's instances for which :func:`is_last_resort` holds."""
+    return [
+        each
+        for each in specs
+        if is_last_resort(each.status, each.priority, dict(each.meta), has_sole_host=has_sole_host)
+    ]
 
 
 def decide(caller: CallerGroup | None, target: PrivateContainer, port: str, openings: Iterable[Opening]) -> Verdict:

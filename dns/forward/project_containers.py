@@ -7,10 +7,11 @@ from typing import NamedTuple
 
 from discovery.dns.zone.service import ServiceRoster, is_published
 from discovery.dns.zone.zone import Zone
-from discovery.model import Instance
-from discovery.traffic import projects
+from discovery.model import REPLICATED, Instance
+from discovery.traffic import projects, selection
 from discovery.traffic.container_names import ContainerNames
-from discovery.traffic.hosts import Host, seen_from
+from discovery.traffic.hosts import Balancer, Host, seen_from
+from discovery.traffic.selection import Position
 
 
 class Named(NamedTuple):
@@ -46,45 +47,42 @@ class ProjectContainers(NamedTuple):
         """Return the containers of a service that have a name."""
         roster = self.zone.find_any(self.namespace, service)
         registered = [] if roster is None or name == service else roster.instances()
-        return Named(service, roster, self.names.containers_named(self.project, service, name, registered))
+        is_replicated = roster is not None and roster.settings is not None and roster.settings.active_host == REPLICATED
+        some = self.names.containers_named(self.project, service, name, registered, is_replicated=is_replicated)
+        return Named(service, roster, some)
 
     def addresses(self, found: Iterable[Named]) -> list[str]:
         """Return the addresses for a name. Health chooses among its containers, but leaves a member at least one."""
-        ready: list[str] = []
+        ready: list[Instance] = []
         unready: list[Instance] = []
+        service_addresses = {}
         for each in found:
-            if each.roster is None:
-                continue
             containers = each.containers()
-            published = [spec for spec in containers if is_published(spec, each.roster.settings)]
-            if published and each.some is None and (address := self.service_address(each.service)):
-                ready.append(address)
-            elif published:
-                best = min(spec.priority for spec in published)
-                ready += self._seen(spec for spec in published if spec.priority == best)
-            elif self.is_member:
-                unready += _last_resorts(each, containers)
-        return ready or self._seen(unready)
+            settings = None if each.roster is None else each.roster.settings
+            published = [spec for spec in containers if is_published(spec, settings)]
+            best = min((spec.priority for spec in published), default=0)
+            ready += [spec for spec in published if spec.priority == best]
+            if each.some is None:
+                service_addresses[each.service.decode()] = self.service_address(each.service)
+            if self.is_member:
+                # A caller that names a standby itself wants that container.
+                needs_no_primary = each.some is not None or (settings is not None and bool(settings.sole_host))
+                unready += projects.last_resorts(containers, has_sole_host=needs_no_primary)
+        if not ready:
+            return self._seen(unready)
 
-    def service_address(self, service: bytes) -> str:
-        """Return the address of a service if the kernel of the caller's host balances it, even without its daemon."""
-        if not self.host.network.has_service_addresses:
+        chosen = selection.select(ready, None, Position(self.host.name, self.host.locality), 0).members[0]
+        balanced = filter(None, {service_addresses.get(spec.service) for spec in chosen})
+        return [*balanced, *self._seen(spec for spec in chosen if not service_addresses.get(spec.service))]
+
+    def service_address(self, service: bytes, without_daemon: Balancer = "") -> str:
+        """Return the address of a service if the kernel of the caller's host balances it, or an empty string."""
+        balancer = self.zone.hosts.balancer(self.host) or without_daemon
+        if not (balancer and self.host.network.has_service_addresses):
             return ""
-        balancer = self.zone.hosts.balancer(self.host) or "elsewhere"
         return self.zone.service_addresses.offer((self.namespace, service), balancer).address
 
     def _seen(self, specs: Iterable[Instance]) -> list[str]:
         viewpoint = self.zone.hosts.viewpoint(self.host)
         seen = filter(None, (seen_from(viewpoint, spec) for spec in specs))
         return [address for spec in seen for address in spec.addresses[:1]]
-
-
-def _last_resorts(named: Named, containers: list[Instance]) -> list[Instance]:
-    settings = None if named.roster is None else named.roster.settings
-    # A caller that names a standby itself wants that container.
-    needs_no_primary = named.some is not None or (settings is not None and bool(settings.sole_host))
-    return [
-        spec
-        for spec in containers
-        if projects.is_last_resort(spec.status, spec.priority, dict(spec.meta), has_sole_host=needs_no_primary)
-    ]

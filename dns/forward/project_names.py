@@ -47,6 +47,8 @@ def meaning(zone: Zone, labels: Labels, rtype: int, client: str) -> Meaning | No
     """Return what a name means to a client, or ``None`` if no project affects that."""
     hosts = zone.hosts
     host = hosts.of_caller(client)
+    if host is None and hosts.is_from_tunnel(client) and (_is_bare(labels) or _is_listed(hosts, labels)):
+        return Meaning(rcode=codes.SERVFAIL)  # it may be in any project
     if host is None or not host.network.has_private_projects or rtype in short_names.DELEGATION_TYPES:
         return None
     names = hosts.container_names(host.network.environment)
@@ -83,7 +85,9 @@ def meaning(zone: Zone, labels: Labels, rtype: int, client: str) -> Meaning | No
     is_ambiguous = is_name_of_project or (_is_bare(labels) and may_be_in_project)
     is_ambiguous |= bool(labels) and _is_apart(host, labels[-1]) and _is_service_of(zone, labels[-1], labels)
     if host is not hosts.own and (is_ambiguous or text in names.bare):
-        return Meaning(rcode=codes.SERVFAIL, is_early=group is None)
+        # Without its daemon, a host can still identify a new container, but cannot announce a new group.
+        may_be_told = client.endswith(".0") or bool(hosts.balancer(host))
+        return Meaning(rcode=codes.SERVFAIL, is_early=group is None and may_be_told)
     return Meaning() if is_ambiguous else qualified()
 
 
@@ -161,18 +165,20 @@ def _in_project(project: ProjectContainers, labels: Labels, member: CallerGroup 
     services = sorted(project.names.services_named(project.project, name))
     if member is not None:  # as on one host, the name does not exist on other networks
         services = [service for service in services if project.names.is_on_network_of(member, service)]
+    if name in services:  # another service's alias must not share the calls of this one
+        services = [name]
     found = [project.named(service, name) for service in services]
     whole = [each.service for each in found if each.some is None]
     is_one_service = len(found) == len(whole) == 1
     if not (whole and (is_one_service or below)):
         return Meaning(addresses=() if below else project.addresses(found))
 
-    service = name if name in whole else whole[0]
+    service = whole[0]
     full = short_names.full_name(project.zone, (*below, service, project.namespace))
     if below or project.zone.find(project.namespace, service) is not None:
         return Meaning(full)
     # The instances of a host without its daemon expire here, but its kernel still leads to them.
-    last_address = filter(None, [project.service_address(service)])
+    last_address = filter(None, [project.service_address(service, without_daemon="elsewhere")])
     return Meaning(full, list(last_address) or project.addresses(found))
 
 

@@ -362,8 +362,10 @@ class StoreCatalog:
         """Return the PTR targets of an address."""
         canonical = str(ipaddress.ip_address(address))  # the store holds addresses in canonical form
         ptr_names = PtrNames()
-        holders = self._source.names_at(canonical) | self._source.names_with_meta((CLUSTER_ADDRESS, canonical))
-        for spec in self._published(filter(None, (self._source.instance(*names) for names in sorted(holders)))):
+        containers = (
+            self._source.instance(*names) for names in self._source.names_with_meta((CLUSTER_ADDRESS, canonical))
+        )
+        for spec in self._published([*self._source.instances_at(canonical), *filter(None, containers)]):
             if canonical in reverse_addresses(spec):
                 ptr_names.add(relative_name(spec).encode(), spec.dns_ttl)
         for service in self._virtual_services():

@@ -131,7 +131,8 @@ class PtrIndex:
         """Take a shortcut for the most common form of an instance. A full sync spends a third of its time here."""
         for spec in specs:
             line = f"{' '.join(spec.addresses)} {spec.id}.{spec.service}.{spec.namespace}"
-            if spec.hostname is None and spec.dns_ttl is None and not spec.meta and _is_plain_line(line):
+            has_further_address = spec.meta and CLUSTER_ADDRESS in dict(spec.meta)
+            if spec.hostname is None and spec.dns_ttl is None and not has_further_address and _is_plain_line(line):
                 change(self._targets, line)
             else:
                 self._change_instance(change, spec)

@@ -177,7 +177,7 @@ def test_overlay_files_keep_their_content(site):
         old, new = json.loads(path.read_bytes()), json.loads(msgspec.json.encode(decoded))
         old.pop("portless", None)  # it only shortened the quarantine of some addresses
         for service in old.get("by_address", {}).values():
-            service.append("")  # no service had an active host
+            service += ["", False]  # no service had an active host, or led to unready instances
         assert list(differences(old, new, path.name, frozenset())) == []
 
 

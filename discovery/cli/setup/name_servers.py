@@ -395,4 +395,8 @@ def advice(engine: Engine, server: str, containers: Sequence[Container] = ()) ->
                 f"gives {engine.name}'s containers a second name server, {brief(others)}, "
                 "whose answers can be wrong for them"
             )
-            yield Condition("container_dns", what, f"run `{COMMAND} --replace` as root on that host", "advice")
+            remedy = (
+                f"run `{COMMAND} --replace` as root on that host. Without the container network, first run "
+                "`discovery overlay add`, or its containers will resolve no name while its daemon is stopped"
+            )
+            yield Condition("container_dns", what, remedy, "advice")

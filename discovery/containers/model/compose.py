@@ -27,11 +27,11 @@ def with_one_off_label(labels: Mapping[str, str], name: str, networks: Iterable[
     """Return a container's labels, with that of ``compose run`` if it runs once for its project in another way."""
     if _PODMAN_COMPOSE in labels:  # it copies the labels of the first replica
         runs_once = _PODMAN_RUN_NAME.fullmatch(name) is not None
-    elif PROJECT not in labels or _NUMBER in labels:
+    elif PROJECT not in labels or _NUMBER in labels or SWARM_SERVICE in labels:
         runs_once = False
     else:
         # Before Compose 5.5.1, only its network tells a hook from any container of an image that Compose has built.
-        is_on_own_network = any(network.startswith(f"{labels[PROJECT]}_") for network in networks)
+        is_on_own_network = any(network.rpartition("_")[0] == labels[PROJECT] for network in networks)
         has_own_service = any(label.startswith("discovery.service") for label in labels)
         runs_once = _HOOK in labels or (is_on_own_network and not has_own_service)
     return {**labels, _ONE_OFF: "True"} if runs_once else labels

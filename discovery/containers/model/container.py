@@ -256,11 +256,13 @@ def parse_inspection(engine: str, response: Any, *, variables: bool = False) -> 
     labels, network = parse_labels(config.get("Labels")), _as_dict(payload.get("NetworkSettings"))
     command = _words(config.get("Entrypoint")) + _words(config.get("Cmd"))
     networks = _networks(network, swarm=compose.SWARM_SERVICE in labels)
+    # With Registrator's rules, a container that is started by hand can be a service without any label.
+    telling_networks = [] if variables else [each.name for each in networks]
     return Container(
         engine=engine,
         id=id,
         name=name,
-        labels=compose.with_one_off_label(labels, name, [each.name for each in networks]),
+        labels=compose.with_one_off_label(labels, name, telling_networks),
         status="paused" if state.get("Paused") is True and running else _as_str(state.get("Status")).lower(),
         pid=_as_int(state.get("Pid")),
         started_at=_as_str(state.get("StartedAt")) or _ZERO_TIME,

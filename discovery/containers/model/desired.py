@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Mapping
+from typing import cast
 
 import msgspec
 
@@ -19,7 +20,7 @@ from discovery.containers.model.labels import ServiceSpec
 from discovery.containers.model.selection import Sources, select_services
 from discovery.errors import FieldError
 from discovery.model import CONTAINER_HOST, CONTAINER_NAME, Check, Status, is_label
-from discovery.traffic import projects, reach
+from discovery.traffic import projects, reach, traefik
 from discovery.traffic.reach import CONTAINER_ID
 
 Key = tuple[str, str, str]
@@ -59,8 +60,10 @@ class Claim(msgspec.Struct, frozen=True):
         name: the container's name, for messages.
         body: the body of the registration request, without the status.
         checks: probes that must also pass for the instance to be ready.
-        tcp_ports: the ports in the container at which it gets calls, or ``None`` if that may be any.
+        tcp_ports: the ports in the container that it registers.
         is_compose_service: whether it is for the container's Compose service, and not for a further one.
+        serves_any_port: whether it may get calls at the other ports at which its container listens too.
+        offer: the container's Traefik labels. They are not in the body, which every reader of the service can see.
     """
 
     key: Key
@@ -70,8 +73,15 @@ class Claim(msgspec.Struct, frozen=True):
     body: Mapping[str, object]
     status: Status
     checks: tuple[Check, ...] = ()
-    tcp_ports: tuple[int, ...] | None = ()
+    tcp_ports: tuple[int, ...] = ()
     is_compose_service: bool = False
+    serves_any_port: bool = False
+    offer: traefik.Offer | None = None
+
+    @property
+    def meta(self) -> dict[str, str]:
+        """The metadata in the body."""
+        return cast(dict[str, str], self.body["meta"])
 
 
 class DesiredState(msgspec.Struct, frozen=True):
@@ -108,6 +118,9 @@ def desired_state(container: Container, options: Options, *, stopping: bool = Fa
         status = instance_status(container, spec, stopping=stopping)
         claims.append(_build_claim(container, spec, endpoint, options, status, checks))
         warnings += [endpoint.warning] if endpoint.warning else []
+    if claims and (labels := traefik.labels_of(container.labels)):
+        position = next((position for position, claim in enumerate(claims) if claim.is_compose_service), 0)
+        claims[position] = _with_offer(claims[position], container, labels)
     unique_errors = {(error.field, error.rule, str(error.value)): error for error in errors}
     return DesiredState(tuple(claims), tuple(unique_errors.values()), tuple(dict.fromkeys(warnings)), declared.skipped)
 
@@ -158,16 +171,31 @@ def _build_claim(
     key = (spec.namespace, spec.service, spec.id or container.short_id)
     name = container.name or container.short_id
     body = resolved.body() | ({"networks": list(endpoint.networks)} if endpoint.networks else {})
-    tcp_ports = _tcp_ports(container, spec)
+    tcp_ports = tuple(port.port for port in spec.ports if port.protocol == "tcp")
     is_compose_service = key[:2] == compose.registered_as(container.labels, options.sources.environment)
-    return Claim(key, container.id, name, container.started_at, body, status, checks, tcp_ports, is_compose_service)
-
-
-def _tcp_ports(container: Container, spec: ServiceSpec) -> tuple[int, ...] | None:
+    # In a shared network, a socket may be another program's.
     shares_network = container.network_mode == "host" or bool(container.network_owner)
-    if not spec.ports and not shares_network:  # in a shared network, a socket may be another program's
-        return None
-    return tuple(port.port for port in spec.ports if port.protocol == "tcp")
+    serves_any_port = not shares_network and (is_compose_service or not spec.ports)
+    return Claim(
+        key,
+        container.id,
+        name,
+        container.started_at,
+        body,
+        status,
+        checks,
+        tcp_ports,
+        is_compose_service,
+        serves_any_port,
+    )
+
+
+def _with_offer(claim: Claim, container: Container, labels: dict[str, str]) -> Claim:
+    # Traefik's own choice. A registered port may be one for metrics.
+    port = min((port.port for port in container.exposed if port.protocol == "tcp"), default=0)
+    offer = traefik.Offer(*claim.key, container.short_id, port, labels)
+    meta = claim.meta | ({traefik.ENABLED: "true"} if len(claim.meta) < limits.META_PAIRS_MAX else {})
+    return msgspec.structs.replace(claim, body={**claim.body, "meta": meta}, offer=offer)
 
 
 def _route_meta(container: Container, spec: ServiceSpec, options: address.Options) -> list[tuple[str, str]]:

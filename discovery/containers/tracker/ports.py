@@ -15,7 +15,7 @@ import itertools
 import math
 import time
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final
 
 import msgspec
@@ -54,10 +54,11 @@ class Ports(msgspec.Struct, frozen=True):
         """The ports that serve other containers."""
         return self.listening - self.stalled
 
-    def finding(self, registered: Collection[int] | None) -> PortFinding | None:
-        """Return the evidence against an instance with these ports. ``None`` stands for any port."""
-        if registered is None:  # one port alone may be a debugger's
-            return "queue" if self.listening and not self.accepting else None
+    def finding(self, claim: Claim) -> PortFinding | None:
+        """Return the evidence against an instance."""
+        registered = claim.tcp_ports
+        if claim.serves_any_port and self.listening:  # even a registered port may be a debugger's
+            return None if self.accepting else "queue"
         if self.listening.isdisjoint(registered) and not self.ever_listening.isdisjoint(registered):
             return "port"
         return None if self.stalled.isdisjoint(registered) else "queue"
@@ -135,7 +136,7 @@ class ContainerPorts:
         doubts: dict[Key, PortFinding] = dict.fromkeys(self._failing(), "probe")
         for pid, ports in self._ports.items():
             for claim in containers.get(pid, ()):
-                finding = ports.finding(claim.tcp_ports)
+                finding = ports.finding(claim)
                 if finding == "port" or (finding and claim.key not in doubts):  # the strongest evidence counts
                     doubts[claim.key] = finding
         return doubts
@@ -190,5 +191,4 @@ def _updated(before: Ports, listeners: Iterable[proc_sockets.Listener], stalled:
 
 
 def _may_get_calls(claim: Claim, listener: proc_sockets.Listener) -> bool:
-    is_registered = listener.port in (claim.tcp_ports or ())
-    return is_registered or not listener.is_loopback
+    return listener.port in claim.tcp_ports or not listener.is_loopback

@@ -252,6 +252,7 @@ class AddressInstaller:
             is_default=stored_settings(self._registry.store.key).service_addresses,
             installed_revision=report.services_revision,
             failed_hosts=tuple(host.name for host in failed),
+            overlay_range=self._range,
         )
         if self._range:
             self._trouble = self._find_trouble()

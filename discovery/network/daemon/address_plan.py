@@ -47,18 +47,6 @@ def candidates(store: Store, namespace: str, name: str) -> list[Instance]:
     return next(filter(None, map(ready_at, order)), [])
 
 
-def last_resorts(store: Store, namespace: str, name: str) -> list[Instance]:
-    """Return the instances that get the calls of their own project if the service has no :func:`candidates`."""
-    record = store.service(namespace, name)
-    has_sole_host = record is not None and bool(record.spec.sole_host)
-    specs = (each.spec for each in store.instances(namespace, name).values())
-    return [
-        spec
-        for spec in specs
-        if projects.is_last_resort(spec.status, spec.priority, dict(spec.meta), has_sole_host=has_sole_host)
-    ]
-
-
 def service_of(change: Change) -> Service | None:
     """Return the local service that a change concerns, also through a mirror or through its address."""
     if change.resource == "key":
@@ -200,12 +188,15 @@ class AddressPlan:
         ports = self._selected(store, service, specs)
         record = store.service(*service)
         active_host = "" if record is None else record.spec.sole_host
+        has_every_port = balancing.ANY_PORT in ports
         for entry in previous:
-            for port in () if entry.is_last_resort else entry.ports.keys() - ports.keys():
+            for port in () if entry.is_last_resort or has_every_port else entry.ports.keys() - ports.keys():
                 last = (each for each in entry.ports[port] if each.id not in ended and active_host in ("", each.host))
                 ports[port] = tuple(self._kept(store, service, port, last, now_s < grace_ends_s))
         entry = BalancedService(*service, dict(_without_lapsed(ports, now_s)), active_host)
-        if not published and not entry.ports and (unready := last_resorts(store, *service)):
+        registered = (each.spec for each in store.instances(*service).values())
+        has_none = not published and not entry.ports
+        if has_none and (unready := projects.last_resorts(registered, has_sole_host=bool(active_host))):
             published = specs = unready
             if now_s < self._restore_ends_s:
                 specs = _without_revived(store, specs, previous)

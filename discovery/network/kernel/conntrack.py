@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from discovery.config.upstreams import DNS_PORT
+from discovery.mappings import changed_keys
 from discovery.network.kernel.nftables import NETLINK_NETFILTER
 from discovery.network.model import access
 from discovery.network.model.plan import KernelPlan, destinations, gateway
@@ -48,12 +49,14 @@ class Flow(NamedTuple):
         seen_as: the source after its translation.
         movable_port: the called port and protocol if another instance could take over: a UDP flow, or a TCP connection
             that has got no answer yet.
+        source: before its translation.
     """
 
     called: str
     reached: str
     seen_as: str
     movable_port: tuple[int, str] | None = None
+    source: str = ""
 
 
 def forget_stale_flows(plan: KernelPlan, reached: Collection[str] | None, moved: Collection[str] = ()) -> set[str]:
@@ -77,6 +80,29 @@ def forget_stale_flows(plan: KernelPlan, reached: Collection[str] | None, moved:
 def forget_unidentified_flows(plan: KernelPlan) -> None:
     """Let the callers that this host had not identified try again under their identity. Raises OSError."""
     _forget(plan, _reply_filter(_DESTINATION, access.source(plan.tunnel.own, access.UNIDENTIFIED)))
+
+
+def forget_former_sources(before: KernelPlan | None, plan: KernelPlan) -> None:
+    """Delete the flows that a container has left under its cluster address. Raises OSError.
+
+    A peer that sends to that address from a fixed UDP port would pass as the reply, to whatever has the bridge address.
+    """
+    addresses = set(plan.targets)
+    if before is not None:
+        changed = changed_keys(before.targets, plan.targets)
+        addresses = {each for each in changed if _is_private(before, each) or _is_private(plan, each)}
+    if not addresses:
+        return
+    valid = plan.translations() | {(source, caller.address) for caller, source in plan.access.sources.items()}
+    filters = [_reply_filter(_DESTINATION, address) for address in addresses]
+    for dump_filter in filters if len(filters) <= _FILTERS_MAX else [b""]:
+        for original, flow in list(_flows(IPv4Network(plan.tunnel.range), dump_filter)):
+            if flow.seen_as in addresses and (flow.seen_as, flow.source) not in valid:
+                _delete(original)
+
+
+def _is_private(plan: KernelPlan, address: str) -> bool:
+    return address in plan.targets and plan.targets[address].private is not None
 
 
 def forget_queries(plan: KernelPlan) -> None:
@@ -183,8 +209,9 @@ def _flows(cidr: IPv4Network, dump_filter: bytes) -> Iterator[tuple[bytes, Flow]
             # Most flows need no parsing. One that is closed gives way to the next connection by itself.
             if kind == _CT_NEW and common_start in payload and _TIME_WAIT not in payload:
                 attributes = _attributes(payload[len(_IPV4) :])
-                _, called = _addresses(attributes[_ORIGINAL])
-                yield attributes[_ORIGINAL], Flow(called, *_addresses(attributes[_REPLY]), _movable_port(attributes))
+                source, called = _addresses(attributes[_ORIGINAL])
+                flow = Flow(called, *_addresses(attributes[_REPLY]), _movable_port(attributes), source)
+                yield attributes[_ORIGINAL], flow
 
 
 def _addresses(flow_tuple: bytes) -> tuple[str, str]:

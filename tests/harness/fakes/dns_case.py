@@ -137,6 +137,14 @@ class Registry:
         """Return the instances that have an address."""
         return [record for record in self.all_instances() if address in record.spec.addresses]
 
+    def instance(self, namespace: str, service: str, id: str) -> InstanceRecord | None:
+        """Return the record of one instance."""
+        return self.instances(namespace, service).get(id)
+
+    def names_with_meta(self, pair: tuple[str, str]) -> set[tuple[str, str, str]]:
+        """Return the instances with a metadata pair."""
+        return {key for key, spec in self.specs.items() if pair in spec.meta}
+
     def all_instances(self) -> Iterator[InstanceRecord]:
         """Iterate over all instances."""
         return map(instance_record, self.specs.values())

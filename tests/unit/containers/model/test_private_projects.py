@@ -144,6 +144,8 @@ def test_each_limit_that_drops_a_name_is_a_condition(services, contested, text):
         ({f"{COMPOSE}hook": "pre_start"}, "hook", "named", True, False),
         ({}, "hook_of_compose_5_3", "shop_default", True, False),
         ({}, "of_a_built_image", "bridge", False, False),
+        ({}, "on_another_projects_network", "shop_staging_default", False, False),
+        ({compose.STACK: "shop", compose.SWARM_SERVICE: "shop_db"}, "task", "shop_default", True, True),
         ({f"{COMPOSE}container-number": "1"}, "shop_db_tmp1", "shop_default", True, True),
         ({f"{COMPOSE}container-number": "1", "io.podman.compose.project": "shop"}, "shop_db_1", "x", True, True),
         ({f"{COMPOSE}container-number": "1", "io.podman.compose.project": "shop"}, "shop_db_tmp7", "x", True, False),

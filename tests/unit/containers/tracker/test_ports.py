@@ -21,8 +21,8 @@ def listener(address, port=80, queued=1):
     return proc_sockets.Listener(ipaddress.ip_address(address), port, queued, inode=1)
 
 
-def watch_of(ports, failing=(), on_change=lambda _: None):
-    claims = [Claim(WEB, "c", "web", "", {}, "ready", tcp_ports=ports)]
+def watch_of(ports, failing=(), on_change=lambda _: None, is_compose_service=False):
+    claims = [Claim(WEB, "c", "web", "", {}, "ready", tcp_ports=ports or (), serves_any_port=is_compose_service or not ports)]
     return ContainerPorts(lambda: [(os.getpid(), claims)], lambda: failing, on_change)
 
 
@@ -128,6 +128,17 @@ async def test_stalled_side_port_affects_only_itself(listeners, ports):
 
     assert await after_rounds(watch) == {}
     assert watch.accepting(os.getpid()) == {80}
+
+
+async def test_registered_port_of_a_compose_service_may_be_its_side_port(listeners):
+    listeners += [listener("0.0.0.0", 8080, queued=0), listener("0.0.0.0", 5005)]
+    watch = watch_of((5005,), is_compose_service=True)
+    assert await after_rounds(watch) == {}
+
+    listeners.pop()  # a debugger has attached
+    assert await watch.find(3) == {}
+    listeners.pop()
+    assert await watch.find(4) == {WEB: "port"}
 
 
 async def test_server_is_noticed_that_ends_a_connection_as_it_listens(listeners, monkeypatch):

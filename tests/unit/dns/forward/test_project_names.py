@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from discovery.dns.forward.project_names import WAIT_AGAIN_S, WAIT_S_MAX
 from discovery.traffic import reach
 from discovery.traffic.container_names import NO_PROJECT, UNKNOWN_PROJECT
-from discovery.traffic.hosts import FROM_HOST, Host, HostNetwork
+from discovery.traffic.hosts import FROM_HOST, AddressState, Host, HostNetwork
 from discovery.traffic.projects import CallerGroup, ContainerService, GroupAddress
 from harness.fakes.dns_case import instance
 from harness.fakes.forwarding_worker import MEMBER, STRANGER, Server
@@ -250,6 +250,30 @@ def test_health_leaves_the_project_some_replicas(overlay, name):
 
     overlay.zone.put_instance(replica("api", "d", 4))
     assert all_answers(overlay, name) == {"4"}
+
+
+def test_shared_alias_leaves_out_a_dead_server(overlay):
+    for spec in (replica("api", "a", 1), replica("api", "b", 2, marks=("port",)), replica("next", "c", 3)):
+        overlay.zone.put_instance(spec)
+
+    assert all_answers(overlay, "app") == {"1", "3"}
+
+
+@pytest.mark.parametrize(("name", "client"), [("api", SHOP), ("api.shop", SHOP), ("api.shop", BLOG)])
+def test_alias_does_not_share_the_calls_of_the_service_with_that_name(overlay, name, client):
+    put_other(overlay, of_shop("api"), of_shop("pooler", "api"))
+    overlay.zone.put_instance(replica("api", "a", 1))
+    overlay.zone.put_instance(replica("pooler", "b", 2))
+
+    assert all_answers(overlay, name, client) == {"1"}
+
+
+def test_source_in_the_tunnel_that_no_host_lists_gets_no_bare_name(overlay):
+    own = overlay.zone.hosts.own
+    overlay.zone.hosts.set_own(replace(own, service_addresses=AddressState(overlay_range="10.210.0.0/16")))
+    overlay.responder.may_postpone = False
+
+    assert overlay.ask("db.dns.discovery", "10.210.9.7") == "SERVFAIL"
 
 
 def test_cluster_address_has_a_ptr_record(overlay):

@@ -80,7 +80,7 @@ def test_log_is_not_in_the_query_path_while_it_is_off(start, caplog) -> None:
     worker, udp, _ = start()
     exchange(worker, udp, query_packet(WEB))
     assert logged(caplog) == []
-    assert type(worker.udp[0].exchange._serve.__self__._server._server) is DeferringServer
+    assert type(worker.udp[0].exchange._serve.__self__._server) is DeferringServer
     assert worker.tcp.handler.__qualname__.startswith("Admission.")
 
 
