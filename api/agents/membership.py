@@ -37,7 +37,7 @@ from discovery.reserved_keys.agents import (
 )
 from discovery.reserved_keys.consul_records import NodeRecord
 from discovery.store import Store
-from discovery.traffic import nat, placement
+from discovery.traffic import calls, nat, placement
 from discovery.traffic.hosts import HostNetwork, SubnetRoute
 from discovery.traffic.projects import CallerGroup, ContainerService, GroupAddress
 from discovery.validation import address_rules, instance_rules
@@ -226,6 +226,7 @@ async def heartbeat(call: Call) -> web.StreamResponse:
     if "revision" in fields:
         contacts.report(name, fields["revision"], _with_nat(call, name, fields.get("conditions", ())))
     headers = ALREADY_VISIBLE | contacts.wall_clock.exchange(name, call.request.headers)
+    headers[calls.HEADER] = contacts.calls.of_edge(name).version
     if digest := call.app.ca_digest():
         headers[trust.HEADER] = digest
     return call.responses.json(call.request, 204, None, headers)

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from discovery import limits
 from discovery.access.acl import EVERYTHING, AccessTarget
-from discovery.api.handlers import outages, topics
+from discovery.api.handlers import calls, outages, topics
 from discovery.api.http import read_budget
 from discovery.api.request import blocking
 from discovery.api.request.context import JSON, Call
@@ -196,7 +196,8 @@ async def readyz(call: Call) -> web.Response:
 
 async def metrics(call: Call) -> web.Response:
     """Get metrics in the Prometheus text format."""
-    return call.responses.build(200, call.app.metrics() + await outages.metrics(call), METRICS_TYPE)
+    of_services = await outages.metrics(call) + await calls.metrics(call)
+    return call.responses.build(200, call.app.metrics() + of_services, METRICS_TYPE)
 
 
 def _client(call: Call) -> str:

@@ -6,6 +6,7 @@ These use connections of their own, so that a slow feed or a busy forwarder cann
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import hashlib
 import json
 import logging
@@ -35,6 +36,7 @@ from discovery.reserved_keys.agents import TTL_MS, AgentInfo, Registration
 from discovery.retry.server_list import ServerList
 from discovery.security import client_tls
 from discovery.system import host
+from discovery.traffic import calls
 
 logger: Final = logging.getLogger(__name__)
 
@@ -151,6 +153,8 @@ class ClusterClient:
         self._announced_ca = ""
         self._bundle: trust.Bundle | None = None
         self._standing = Standing()
+        self._calls_version = ""  # of the node's copy; a node of the previous release names none
+        self._has_renewed = asyncio.Event()
 
     async def close(self) -> None:
         """Close the connections."""
@@ -183,6 +187,17 @@ class ClusterClient:
         finally:
             self._announced_ca = announced.get(trust.HEADER, "")
             self.wall_clock.compare(announced, time.monotonic() - started, time.time())
+        self._calls_version = announced.get(calls.HEADER, "")
+        self._has_renewed.set()
+
+    async def report_calls(self, name: str, current: Callable[[], calls.HostCalls]) -> None:
+        """After each heartbeat, send the node what its copy of this host's counts lacks, until canceled."""
+        while await self._has_renewed.wait():
+            self._has_renewed.clear()
+            if self._calls_version not in ("", current().version):
+                update = current().update_for(self._calls_version)
+                with contextlib.suppress(RegistryError):  # the next heartbeat shows what is missing
+                    await self.post(f"/api/v1/agents/{name}/calls", msgspec.json.encode(update))
 
     async def bundle(self) -> trust.Bundle | None:
         """Return the CAs that the last heartbeat announced, fetching them if they are new; ``None`` if unknown."""

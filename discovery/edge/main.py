@@ -192,6 +192,7 @@ class Edge:
         self._services.start(self._tasks)
         self._tasks.spawn("ports", self._ports.watch())
         self._tasks.spawn("port reports", self._ports.deliver())
+        self._tasks.spawn("calls", self._cluster.report_calls(self._settings.config.id, self._own.containers.calls))
         following = self._client_files.run(self._replica.status, self._cluster.bundle, self._agent_loop.wake)
         self._tasks.spawn("client files", following)
         self._tasks.spawn("addresses", self._own.addresses.run())

@@ -25,6 +25,7 @@ from discovery.supervisor.launch import NodeSettings
 from discovery.system.saved_copy import SavedCopy
 from discovery.system.state_file import StateFile
 from discovery.system.tasks import wait_for_event
+from discovery.traffic.calls import HostCalls
 
 OnDoubts = Callable[[Mapping[tuple[str, str, str], PortFinding]], None]
 
@@ -90,6 +91,8 @@ class ContainerLink:
 
         self.link: Final = Link()
         self.link.on(HostNames, self._on_names)
+        self._calls = HostCalls()
+        self.link.on(HostCalls, self._on_calls)
         self.link.on(Status, self._on_status)
         self.link.on(Doubts, lambda message: on_doubts(dict(message.doubts)))
         self.link.on(Bye, lambda _: self._may_stop.set())
@@ -108,6 +111,13 @@ class ContainerLink:
     def names(self) -> HostNames:
         """The last names. While the process is silent they lack the callers, whose addresses may have new owners."""
         return self._names.without_callers() if self._silence is None else self._names
+
+    def calls(self) -> HostCalls:
+        """Return the counts of this host's calls. While the process is silent, there are none."""
+        return HostCalls() if self._silence is None else self._calls
+
+    def _on_calls(self, calls: HostCalls) -> None:
+        self._calls = calls
 
     def _note_life(self) -> None:
         if self._silence is not None:

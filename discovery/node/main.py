@@ -117,6 +117,7 @@ class Node:
             on_doubts=lambda doubts: self._ports.set_container_doubts(doubts),
             on_new_network=lambda agent: self._agent.update(agent),
         )
+        registry.agents.calls.own = self._own.containers.calls
         self._frontend = Frontend(settings, registry, self._tasks, self._own, self._certificates.renewer)
         self._self_registration = _create_self_registration(settings, registry)
         self._rotator = Rotator(self._raft, registry, self._certificates, self._cert_reloaders())

@@ -18,6 +18,7 @@ from discovery.errors import NotApplied, RegistryError
 from discovery.feed.frames import Sample
 from discovery.lease.heartbeats import MISSING, Beat
 from discovery.lease.leadership import Consensus
+from discovery.registry.call_board import CallBoard
 from discovery.registry.clocks import NodeClock
 from discovery.registry.metrics import condition_samples
 from discovery.registry.name_claims import NameClaims
@@ -92,6 +93,7 @@ class AgentContacts:
     Attributes:
         claims: the attempts of other edges to register under the names of live ones.
         wall_clock: compares this node's clock with those of its peers and edges.
+        calls: the counts of calls of this node's host and its edges.
     """
 
     def __init__(
@@ -113,6 +115,7 @@ class AgentContacts:
         self._own_conditions = own_conditions
         self.claims = NameClaims(clock)
         self.wall_clock = NodeClock(raft, clock)
+        self.calls = CallBoard(raft, self.has_reported)
         # edge -> revisions behind, time and conditions, oldest first
         self._reports: dict[str, tuple[int, float, tuple[Condition, ...]]] = {}
         self._prune_above = 0

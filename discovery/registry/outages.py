@@ -142,30 +142,31 @@ class Survey:
         """Yield the lines of the Prometheus text format. The library could not pause between thousands of them."""
         worst = self.worst()
         shown = Counter(health.state for health in worst)
-        yield _header("discovery_services", "Services by state.")
+        yield metric_header("discovery_services", "Services by state.")
         yield from (f'discovery_services{{state="{state}"}} {total}\n' for state, total in self.totals.items())
-        yield _header("discovery_services_omitted", "Services without series of their own, because of the limit.")
+        yield metric_header("discovery_services_omitted", "Services without series of their own, because of the limit.")
         for state, total in self.totals.items():
             yield f'discovery_services_omitted{{state="{state}"}} {total - shown[state]}\n'
-        yield _header("discovery_service_state", "1 for a service that is down, degraded or drained.")
+        yield metric_header("discovery_service_state", "1 for a service that is down, degraded or drained.")
         for health in worst:
             if health.state != "ok":
                 yield f'discovery_service_state{{{_labels(health)},state="{health.state}"}} 1\n'
-        yield _header("discovery_service_instances", "Instances by status.")
+        yield metric_header("discovery_service_instances", "Instances by status.")
         for health in worst:
             for status in filter(health.counts.__contains__, COUNTED):
                 yield f'discovery_service_instances{{{_labels(health)},status="{status}"}} {health.counts[status]}\n'
             if health.loss:
                 yield f'discovery_service_instances{{{_labels(health)},status="lost"}} {health.loss.count}\n'
-        yield _header("discovery_service_crashes", "Crashes in a row of a service that is in a crash loop.")
+        yield metric_header("discovery_service_crashes", "Crashes in a row of a service that is in a crash loop.")
         for health in worst:
             if health.loop:
                 impact = "down" if health.loop.was_down else "degraded"
                 yield f'discovery_service_crashes{{{_labels(health)},impact="{impact}"}} {health.loop.count}\n'
 
 
-def _header(name: str, text: str) -> str:
-    return f"# HELP {name} {text}\n# TYPE {name} gauge\n"
+def metric_header(name: str, text: str, kind: str = "gauge") -> str:
+    """Return the lines that introduce a metric in the Prometheus text format."""
+    return f"# HELP {name} {text}\n# TYPE {name} {kind}\n"
 
 
 def _labels(health: ServiceHealth) -> str:

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from discovery.containers.model.overlay_files import Backend, BalancedService, Services
 from discovery.network.model.access import plan_access
+from discovery.network.model.calls import Call
 from discovery.network.model.services import Planner
 from discovery.network.model.targets import Attachment, Caller
 from discovery.traffic import projects
@@ -121,7 +122,10 @@ def test_only_members_call_a_last_resort(shop, br_netfilter):
 
         assert member.call(SERVICE) == member.send(SERVICE) == "web"
         assert stranger.call(SERVICE) == host.call(SERVICE) == REFUSED
-        assert stranger.send(SERVICE) != "web"
+        received = len(shop.site.web.datagrams)
+        stranger.open_socket(socket.SOCK_DGRAM).sendto(b"stranger", (SERVICE, 80))
+        assert member.send(SERVICE) == "web"
+        assert b"stranger" not in shop.site.web.datagrams[received:]
         assert stranger.call(WEB) == "web"
 
 
@@ -177,6 +181,72 @@ def test_stand_in_gets_the_queries_with_the_source_of_the_callers_group(shop, br
     assert {source_at(here, caller) for caller in clients} == {there.member.address}
     there.apply(stand_in="")
     assert source_at(there, member).startswith("172.18.")
+
+
+def test_next_owner_of_a_bridge_address_gets_no_gossip_for_the_last_one(shop):
+    here, there = shop.hosts
+    peer_address = "10.210.1.2"
+    here.member = replace(here.member, group_addresses=(*here.member.group_addresses, GroupAddress(WEB, BACK)))
+    shop.apply()
+    first = Caller("br0", "172.17.0.2")
+    here.apply(access=replace(here.plan.access, sources={first: WEB}))
+    there.apply(
+        targets={peer_address: target(private=PRIVATE)},
+        access=replace(
+            there.plan.access,
+            remote={WEB: frozenset({"172.17.0.2"})},
+            sources={first: peer_address},
+            local={first: frozenset()},
+        ),
+    )
+    here.apply(access=replace(here.plan.access, remote={peer_address: frozenset({"172.17.0.2", "172.17.0.9"})}))
+    successor = here.start("successor", "br0", "172.17.0.9")
+    old, peer, new = (
+        each.keep(each.open_socket(socket.SOCK_DGRAM)) for each in (shop.site.web, shop.site.remote, successor)
+    )
+    for sock in (old, peer, new):
+        sock.bind(("", 7946))
+        sock.settimeout(TIMEOUT_S)
+    old.sendto(b"hello", (peer_address, 7946))
+    assert peer.recvfrom(64)[1] == (WEB, 7946)
+
+    access = replace(here.plan.access, local={}, sources={})
+    here.apply(targets={WEB: target("172.17.0.9", private=PRIVATE)}, access=access)
+    peer.sendto(b"gossip", (WEB, 7946))
+
+    assert new.recv(64) == b"gossip"
+
+
+@pytest.mark.parametrize("br_netfilter", [0, 1])
+def test_callers_host_alone_counts_each_call_and_each_refusal(shop, br_netfilter):
+    callers = {}
+    for host in shop.hosts:
+        host.set_sysctl("bridge/bridge-nf-call-iptables", br_netfilter)
+        callers[host] = shop.start(host, BACK, "br0"), shop.start(host, BLOG, "br0")
+    shop.apply()
+
+    for host, (member, stranger) in callers.items():
+        own, other = [each.address for each in shop.callers[host]][-2:]
+        gateway = f"10.210.{shop.hosts.index(host)}.1"
+        assert [member.call(SERVICE) for _ in range(5)] == ["web"] * 5
+        assert member.send(WEB) == "web"
+        assert [member.call(SERVICE, 99), member.call(SERVICE, 99), stranger.call(SERVICE)] == [REFUSED] * 3
+        assert host.call(SERVICE, 99) == host.call("10.210.255.9") == REFUSED
+
+        refused = {
+            Call(own, SERVICE, "99/tcp"): 2,
+            Call(other, SERVICE, "80/tcp"): 1,
+            Call(gateway, SERVICE, "99/tcp"): 1,
+            Call(gateway, "10.210.255.9", "80/tcp"): 1,
+        }
+        allowed = {Call(own, SERVICE, "80/tcp"): 5, Call(own, WEB, "80/udp"): 1}
+        with host.inside():
+            assert not host.kernel.poll()
+            assert host.kernel.has_new_calls
+            assert host.kernel.read_calls() == (allowed | refused, refused)
+        for each in shop.hosts:
+            with each.inside():
+                assert each.kernel.read_calls() == ({}, {})
 
 
 def test_udp_follows_the_same_rule(shop):

@@ -15,6 +15,7 @@ from discovery.containers.model.overlay_files import Report, Services
 from discovery.containers.model.settings import TrackerSettings
 from discovery.model import PortFinding
 from discovery.reserved_keys.overlay_blocks import OverlayHost, OverlayHosts
+from discovery.traffic.calls import HostCalls
 from discovery.traffic.roles import Roles
 
 DOUBTS_MAX: Final = 128
@@ -78,6 +79,7 @@ RECORDS: Final[tuple[type[msgspec.Struct], ...]] = (
     HostNames,
     Report,
     Doubts,
+    HostCalls,
     Status,
     Answering,
     Bye,

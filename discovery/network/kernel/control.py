@@ -17,7 +17,18 @@ from typing import Final
 
 from discovery.conditions import Condition
 from discovery.mappings import changed_keys
-from discovery.network.kernel import conntrack, fence_table, iptables, links, nftables, routing, rules, service_table
+from discovery.network.kernel import (
+    call_counts,
+    conntrack,
+    fence_table,
+    iptables,
+    links,
+    nftables,
+    routing,
+    rules,
+    service_table,
+)
+from discovery.network.model.calls import Call
 from discovery.network.model.fence import Fence
 from discovery.network.model.host import INTERFACE, HostState
 from discovery.network.model.plan import Balancing, KernelPlan, Tunnel
@@ -154,11 +165,16 @@ class Kernel:
     Attributes:
         dropped_calls: how many allowed calls another firewall of this host has dropped.
         service_error: why the service addresses are not installed, or empty. Cluster addresses work without them.
+        readings: the counts of calls that :meth:`read_calls` has returned.
+        has_new_calls: whether :meth:`poll` has seen further ones.
     """
 
     def __init__(self) -> None:
         self.dropped_calls = 0
         self.service_error = ""
+        self.readings = call_counts.Readings()
+        self.has_new_calls = False
+        self._counted = 0
         # What is installed, or None if that is unknown, as after a step that has failed.
         self._plan: KernelPlan | None = None
         self._ruleset: rules.Ruleset | None = None
@@ -198,6 +214,7 @@ class Kernel:
                 before = self._ruleset = None
         self._set_rules(rules.ruleset(plan))
         self._balance(before, plan)
+        conntrack.forget_former_sources(before, plan)
 
         port_commands = list(links.port_commands(plan, state))
         with contextlib.suppress(CommandFailed):  # a port goes away with its container
@@ -238,7 +255,17 @@ class Kernel:
             raise OSError("another program has removed the new rules at once")
         self._ruleset = wanted
         if installed is None or installed.frame != wanted.frame:
-            self._dropped_in_table = 0
+            self._dropped_in_table = self._counted = 0
+            self.readings = call_counts.Readings()
+
+    def read_calls(self) -> tuple[dict[Call, int], dict[Call, int]]:
+        """Return the new connections and the refusals since the last time. Raises OSError."""
+        self.has_new_calls = False
+        before, after = self.readings, call_counts.read()
+        if after.is_crowded:
+            self._commit("".join(f"flush set ip {rules.TABLE} {name}\n" for name in rules.COUNTING_SETS))
+        self.readings = call_counts.Readings(was_full=after.was_full) if after.is_crowded else after
+        return call_counts.increases(before.calls, after.calls), call_counts.increases(before.refusals, after.refusals)
 
     def _balance(self, before: KernelPlan | None, plan: KernelPlan) -> None:
         """Install the slots. Then delete the stale flows, so that their next packets find the new slots."""
@@ -299,9 +326,11 @@ class Kernel:
 
     def poll(self) -> bool:
         """Read what the kernel sends no event for. Return whether the plan must be applied again. Raises OSError."""
+        counters = nftables.counters()
+        self.has_new_calls |= counters.get("counted", 0) != self._counted
+        self._counted = counters.get("counted", 0)
         if self.service_error:  # its cause may have passed
             return True
-        counters = nftables.counters()
         new_drops = counters.get("offered", 0) - counters.get("passed", 0) - self._dropped_in_table
         has_drops = new_drops > 1  # one packet may be between the counters
         # Legacy iptables sends no events. Drops that a repair of the rule will end are not the firewall's fault.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import socket
 import struct
@@ -9,7 +10,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from discovery.network.kernel import fence_table, service_table
-from discovery.network.kernel.rules import GUARD_CHAINS, TABLE
+from discovery.network.kernel.rules import COUNTING_SETS, GUARD_CHAINS, TABLE
 from discovery.system import netlink
 
 NETLINK_NETFILTER: Final = 12
@@ -19,6 +20,7 @@ _GETTABLE, _DELTABLE, _GETCHAIN, _GETRULE, _DELRULE = 0xA01, 0xA02, 0xA04, 0xA07
 _GETSET, _GETSETELEM, _NEWGEN, _GETOBJ = 0xA0A, 0xA0D, 0xA0F, 0xA13
 _RULE_CHAIN, _SET_NAME, _SET_ELEMENTS = 2, 2, 3
 _LIST_ELEMENT, _ELEMENT_KEY, _DATA_VALUE = 1, 1, 1
+_ELEMENT_EXPRESSION, _EXPRESSION_DATA = 7, 2
 _TABLE: Final = 1  # every object has the name of its table in this attribute
 _OBJ_NAME, _OBJ_DATA, _COUNTER_PACKETS = 2, 4, 2
 _INET, _IP, _BRIDGE, _IP6 = 1, 2, 7, 10
@@ -102,10 +104,32 @@ def contents() -> set[object]:
             found.update((family, payload[_HEADER.size :]) for payload in _dump(kind, family, _OWN_TABLE))
         for payload in _dump(_GETSET, family, _OWN_TABLE):
             name = _attributes(payload)[_SET_NAME]
-            for part in _dump(_GETSETELEM, family, _OWN_TABLE, netlink.attribute(_SET_NAME, name)):
-                elements = netlink.attributes_of(_attributes(part)[_SET_ELEMENTS])
-                found.update((family, name, element) for _, element in elements)
+            if netlink.text(name) not in COUNTING_SETS:
+                found.update((family, name, element) for element in _elements(family, name))
     return found
+
+
+def _elements(family: int, name: bytes) -> Iterator[bytes]:
+    for part in _dump(_GETSETELEM, family, _OWN_TABLE, netlink.attribute(_SET_NAME, name)):
+        for _, element in netlink.attributes_of(_attributes(part)[_SET_ELEMENTS]):
+            yield element
+
+
+def element_counts(name: str) -> dict[str, int]:
+    """Return the packets of each element of a set, by its key in hexadecimal. Raises OSError."""
+    counts = {}
+    with contextlib.suppress(FileNotFoundError):  # the table is gone, or from the previous release
+        for element in _elements(_IP, name.encode() + b"\0"):
+            key = _nested(element, _ELEMENT_KEY, _DATA_VALUE)
+            packets = _nested(element, _ELEMENT_EXPRESSION, _EXPRESSION_DATA, _COUNTER_PACKETS)
+            counts[key.hex()] = int.from_bytes(packets, "big")
+    return counts
+
+
+def _nested(data: bytes, *kinds: int) -> bytes:
+    for kind in kinds:
+        data = dict(netlink.attributes_of(data))[kind]
+    return data
 
 
 def _dump(kind: int, family: int, table: bytes, selection: bytes = b"") -> Iterator[bytes]:

@@ -26,6 +26,9 @@ UNKNOWN_PORT_MARK: Final = "0x400"
 """Marks the calls from a bridge port that is not in the group of known ports."""
 GUARD_CHAINS: Final = frozenset({"prerouting", "input", "tunnel_packet", "forward", "guard", "guard_call"})
 """Without their rules, any machine could send through the tunnel to the host and its containers."""
+COUNTING_SETS: Final = ("calls", "refusals")
+"""The kernel adds their elements, each of which counts the calls from one address to a port of another."""
+CALLS_MAX: Final = 8192
 _DELETE_TABLES: Final = "".join(f"add table {table}\ndelete table {table}\n" for table in TABLES)
 """Adds each table first, because deleting a missing one would fail the transaction."""
 
@@ -34,6 +37,9 @@ _RULES: Final = Template("""
 table ip discovery_overlay {
     counter offered {}
     counter passed {}
+    counter counted {}
+    set calls { type ipv4_addr . ipv4_addr . inet_proto . inet_service; flags dynamic; size $calls_max; }
+    set refusals { type ipv4_addr . ipv4_addr . inet_proto . inet_service; flags dynamic; size $calls_max; }
     set peers { type ipv4_addr; }
     set peer_blocks { type ipv4_addr; }
     set closed_bridges { type ifname; }
@@ -65,7 +71,7 @@ table ip discovery_overlay {
     chain guard {
         ct original ip daddr $range goto guard_call
         # A query for this host's name server, on its way to a stand-in or back.
-        ct original ip daddr $address ct reply ip saddr $range meta l4proto $dns ct original proto-dst 53 accept
+        ct original ip daddr $address ct reply ip saddr $range meta l4proto $tcp_udp ct original proto-dst 53 accept
         iifname $link drop
         ip daddr $range drop
     }
@@ -79,9 +85,37 @@ table ip discovery_overlay {
         drop
     }
 
+    # Only the caller's host counts. These come before any translation, after which no other NAT chain runs.
+    chain count_forwarded {
+        type nat hook prerouting priority -130
+        ip daddr $range meta iifkind "bridge" goto count_call
+    }
+    chain count_own {
+        type nat hook output priority -130
+        ip daddr $range goto count_call
+    }
+    chain count_call {
+        tcp dport $port return
+        tcp flags & (syn | ack) != syn return
+        meta l4proto != $tcp_udp return
+        counter name "counted" add @calls { ip saddr . ip daddr . meta l4proto . th dport counter }
+    }
+    chain count_refusal {
+        ip saddr & 255.255.255.0 @peer_blocks return
+        tcp flags & (syn | ack) != syn return
+        counter name "counted" add @refusals { ip saddr . ct original ip daddr . meta l4proto . tcp dport counter }
+    }
+    # Another host or the server has refused a call if a reset answers before the handshake is complete.
+    chain count_reset {
+        ct original ip saddr & 255.255.255.0 @peer_blocks return
+        tcp sport $port return
+        ct direction reply ct state established ct status & assured == 0 counter name "counted" \
+            add @refusals { ct original ip saddr . ct original ip daddr . meta l4proto . tcp sport counter }
+    }
+
     chain translate_forwarded {
         type nat hook prerouting priority -110
-        meta l4proto $dns th dport 53 jump translate_query
+        meta l4proto $tcp_udp th dport 53 jump translate_query
         ip daddr $block dnat to iifname . ip daddr map @by_bridge
         # A refused call stays untranslated, because br_netfilter would not translate its reset back.
         ip daddr . meta l4proto . th dport @ports goto translate
@@ -93,7 +127,7 @@ table ip discovery_overlay {
     }
     chain translate_own {
         type nat hook output priority -110
-        meta l4proto $dns th dport 53 dnat to ip daddr map @stand_in
+        meta l4proto $tcp_udp th dport 53 dnat to ip daddr map @stand_in
         ip daddr $block goto translate
     }
     chain translate_query {
@@ -129,6 +163,7 @@ table ip discovery_overlay {
     # A container can forge a peer's address, so check the route back. Before Linux 5.19, only this hook can do that.
     chain prerouting {
         type filter hook prerouting priority -10
+        tcp flags & rst == rst ct original ip daddr $range jump count_reset
         udp dport $port ip saddr @peers fib saddr . iif oif missing goto unexpected_interface
     }
     chain unexpected_interface {
@@ -152,6 +187,7 @@ table ip discovery_overlay {
     chain output {
         type filter hook output priority -10
         ct original ip daddr $range ct direction original ct state != related goto own_call
+        tcp flags & rst == rst ct original ip daddr $range oifname != "lo" jump count_reset
     }
     chain own_call {
         ip daddr $gateway accept
@@ -227,6 +263,7 @@ table ip discovery_overlay {
         goto refuse
     }
     chain refuse {
+        ct state new meta l4proto tcp jump count_refusal
         ct state new meta l4proto tcp reject with tcp reset
         meta l4proto != tcp reject
         drop
@@ -252,7 +289,7 @@ table bridge discovery_overlay {
     chain unknown_callers {
         type filter hook prerouting priority -300
         iifgroup 0 ip daddr $range meta mark set meta mark | $unknown_port
-        iifgroup 0 ip daddr $address meta l4proto $dns th dport 53 meta mark set meta mark | $unknown_port
+        iifgroup 0 ip daddr $address meta l4proto $tcp_udp th dport 53 meta mark set meta mark | $unknown_port
     }
 }
 """)
@@ -324,7 +361,8 @@ def _frame(plan: KernelPlan) -> str:
         underlay=_quoted(tunnel.underlay),
         port=PORT,
         vni=VNI,
-        dns="{ tcp, udp }",
+        calls_max=CALLS_MAX,
+        tcp_udp="{ tcp, udp }",
         mss=tunnel.mss,
         allowed=ALLOWED_MARK,
         to_target=TO_TARGET_MARK,

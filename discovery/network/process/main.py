@@ -44,10 +44,11 @@ from discovery.network.kernel import changes, control
 from discovery.network.kernel.probes import Probes
 from discovery.network.kernel.rules import ALLOWED_MARK
 from discovery.network.model import access, ledger, services, sources
+from discovery.network.model.calls import Situation
 from discovery.network.model.host import HostState, Link
 from discovery.network.model.plan import KernelPlan, Tunnel, closed_bridges, plan_tunnel
 from discovery.network.model.targets import Caller, Target, callers_of, target_of
-from discovery.network.process import fences, stand_in
+from discovery.network.process import calls, fences, stand_in
 from discovery.network.process.cluster_addresses import ClusterAddresses
 from discovery.network.process.engines import LocalEngine
 from discovery.network.process.membership import OverlayMembership
@@ -120,6 +121,7 @@ class Overlay:
         self._stand_in = stand_in.StandIn(daemon, self._woken.set)
         self._name_servers = own_addresses(settings.dns_listen, settings.host_address)
         self._kernel = control.Kernel()
+        self._calls = calls.CallCounter(directory, boot_id(), daemon, self._kernel)
         self._state = HostState()
         self._applied: KernelPlan | None = None  # while the kernel is known to agree with it
         self._probes = Probes(self._woken.set)
@@ -134,6 +136,8 @@ class Overlay:
         tasks.spawn("main", self._fences.saved.run(durable=True))
         tasks.spawn("main", self._report.run())
         tasks.spawn("main", self._stand_in.run())
+        tasks.spawn("main", self._calls.run())
+        tasks.spawn("main", self._calls.saved.run(pause_s=calls.SAVE_INTERVAL_S))
         tasks.spawn("main", self._run())
         self._link.on(Peers, lambda peers: self._membership.offer(peers.cluster()))
         self._link.on(Roles, self._roles.offer)
@@ -196,6 +200,7 @@ class Overlay:
     def conditions(self) -> Sequence[Condition]:
         """Return what is wrong with the network."""
         raised = [*self._membership.conditions(), *self._roles.conditions(), *self._fences.conditions()]
+        raised += self._calls.conditions()
         return [*(self._report.value.conditions if self.has_started else ()), *raised]
 
     async def finish(self) -> None:
@@ -320,6 +325,9 @@ class Overlay:
         )
         if has_old_addresses:  # as after a freeze: a new container would get the calls for the address's last owner
             state = state.without_new_ports()
+        openings = self._membership.saved.value.cluster.openings
+        situation = Situation(plan, containers, targets, callers, wanted.by_address, openings)
+        await self._calls.collect(situation, must_read=plan != self._applied)
         await self._apply(plan, state)
         self._probes.doubt({*wanted.suspect_hosts, *wanted.failed_s})
 

@@ -16,6 +16,7 @@ from discovery.containers.model.host_names import HostNames
 from discovery.containers.model.messages import Greeting, Status
 from discovery.containers.model.overlay_files import Report
 from discovery.containers.model.settings import TrackerSettings
+from discovery.traffic.calls import HostCalls
 from harness.api.registry import MemoryRegistry
 from harness.api.server import make_server
 
@@ -32,7 +33,7 @@ class FakeDaemon:
         self.registry = MemoryRegistry()
         self.link = Link()
         self.received: dict[type, Any] = {}
-        for kind in (HostNames, Report, Status):
+        for kind in (HostCalls, HostNames, Report, Status):
             self.link.on(kind, partial(self.received.__setitem__, kind))
 
     def greet(self, settings: TrackerSettings, **fields: Any) -> None:

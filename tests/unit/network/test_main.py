@@ -19,10 +19,12 @@ from discovery.containers.model.settings import TrackerSettings
 from discovery.containers.tracker import main as tracker
 from discovery.network.kernel import changes, probes
 from discovery.network.model import ledger
+from discovery.network.model.calls import Call
 from discovery.network.model.host import HostState, Link
 from discovery.network.process import engines, fences, main, stand_in
 from discovery.reserved_keys.overlay_blocks import OverlayHost, OverlayHosts
 from discovery.system.state_file import StateFile
+from discovery.traffic.calls import HostCalls
 from harness.containers.samples import ID, inspection
 from harness.fakes.container_daemon import FakeDaemon
 from harness.fakes.container_engine import FakeEngine
@@ -56,6 +58,14 @@ class FakeKernel:
         self.polls = 0
         self.needs_repair = False
         self.send_event = None
+        self.new_calls = []
+
+    @property
+    def has_new_calls(self):
+        return bool(self.new_calls)
+
+    def read_calls(self):
+        return self.new_calls.pop() if self.new_calls else ({}, {})
 
     def followers(self, cidr, on_change):
         self.send_event = on_change
@@ -233,6 +243,24 @@ async def test_daemon_gets_the_report_and_the_registration_with_the_cluster_addr
     report = running.daemon.received[Report]
     assert report == Report(OWN.block, group_addresses=report.group_addresses)
     assert [each.address for each in report.group_addresses] == ["10.210.1.1", "10.210.1.255"]
+
+
+async def test_counts_have_names_and_outlast_the_process_but_not_a_boot(running, monkeypatch):
+    def counts():
+        received = running.daemon.received.get(HostCalls, HostCalls())
+        return [(each.service, each.caller.service, each.connections) for each in received.tallies.values()]
+
+    await until(lambda: list(running.daemon.registry.store.all_instances()))
+    for total in (3, 6):
+        running.kernel.new_calls.append(({Call("172.17.0.2", ADDRESS, "80/tcp"): 3}, {}))
+        await until(lambda total=total: counts() == [("web", "web", total)])
+        await running.end()
+        running.start()
+
+    await running.end()
+    monkeypatch.setattr(main, "boot_id", lambda: "another")
+    running.start()
+    await until(lambda: counts() == [])
 
 
 async def test_other_host_answers_the_queries_only_while_the_daemon_does_not(host, monkeypatch):

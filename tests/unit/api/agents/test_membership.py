@@ -22,6 +22,7 @@ from discovery.reserved_keys.agents import AgentInfo, liveness_key
 from discovery.reserved_keys.consul_records import NodeRecord
 from discovery.security import tokens
 from discovery.traffic import nat
+from discovery.traffic.calls import HostCalls
 from harness.scale import scaled
 
 pytestmark = pytest.mark.usefixtures("agent_scope")
@@ -37,6 +38,7 @@ class Contacts:
         self.renewed: list[int] = []
         self.revisions: dict[str, int] = {}
         self.conditions: dict[str, Any] = {}
+        self.calls = SimpleNamespace(of_edge=lambda edge: HostCalls())
         self.wall_clock = SimpleNamespace(exchange=lambda edge, headers: {})
 
     async def renew(self, lease: int) -> bool:
