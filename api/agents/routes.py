@@ -15,6 +15,7 @@ from discovery.api.agents import (
     ports,
     projects,
     settings,
+    traefik,
     vouchers,
 )
 from discovery.api.request.facts import Fact
@@ -116,6 +117,18 @@ ROUTES: Final = (
             responses={200: Roles},
             permission="register",
             scope="each",
+        ),
+    ),
+    Route.of(
+        "traefik_labels",
+        "/api/v1/traefik",
+        POST=Endpoint(
+            traefik.report,
+            body=traefik.BODY,
+            responses={204: None},
+            permission="register",
+            scope="each",
+            facts=[Fact.CHANGES_NO_STATE],
         ),
     ),
     Route.of(

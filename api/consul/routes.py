@@ -17,6 +17,7 @@ from discovery.api.consul import (
     session,
     snapshot,
     status,
+    traefik,
     txn,
     unsupported,
 )
@@ -184,6 +185,8 @@ ROUTES: Final = (
         GET=snapshot.save,
         PUT=snapshot.restore,
     ),
+    _route("traefik/{project}/v1/catalog/services", "each", Fact.NEEDS_NODE, GET=traefik.services),
+    _route("traefik/{project}/v1/health/service/{name+}", "each", Fact.NEEDS_NODE, GET=traefik.service),
     _mesh_route("config/{path+}", unsupported.config_entry),
     *(_mesh_route(path, unsupported.empty_mesh_list) for path in _EMPTY_MESH_LISTS),
     *map(_mesh_route, _REFUSED_MESH_PATHS),

@@ -8,7 +8,7 @@ so a node without state responds with 503, never with an empty list.
 from __future__ import annotations
 
 import re
-from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Sequence
 from itertools import filterfalse
 from typing import Final, cast
 
@@ -20,11 +20,12 @@ from discovery.api.request.pagination import in_slices
 from discovery.api.schema import codec
 from discovery.api.schema.types import choice
 from discovery.errors import Unavailable
-from discovery.model import STATUSES, InstanceRecord, Port
+from discovery.model import STATUSES, Instance, InstanceRecord, Port
 from discovery.naming import sites
 from discovery.registry.topics import Topic, index_of
 from discovery.store import Store
 from discovery.syntax import inputs
+from discovery.traffic import container_meta, projects, reach, traefik
 from discovery.traffic.hosts import record_seen_from
 from discovery.traffic.networks import routed_addresses
 from discovery.traffic.socket_owners import FAMILIES, Family, Owners, Rank, by_family, preferred
@@ -35,6 +36,8 @@ _INVALID_LABEL_CHAR: Final = re.compile(r"[^a-zA-Z0-9_]")
 _LABEL_NAMES: Final = tuple(
     PREFIX + name for name in ("namespace", "service", "instance", "hostname", "port_name", "port", "status", "tags")
 )
+_VOLATILE_META: Final = (container_meta.LISTENING, container_meta.DNS_FLAW, container_meta.UNMAPPED, traefik.ENABLED)
+"""These are no labels. With a ``labelmap`` rule, each change of one would start new time series."""
 _FAMILY: Final = choice(*FAMILIES)
 _Claim = tuple[InstanceRecord, Sequence[str], Port]
 
@@ -107,7 +110,7 @@ async def _claims(
             yield owners, claims
             service, owners, claims = (spec.namespace, spec.service), Owners(_rank), []
         addresses = preferred(routed_addresses(spec), family)
-        for port in _ports(spec.ports, selector):
+        for port in _ports(spec.ports, selector) or _undeclared_port(spec, selector):
             owners.claim(record, addresses, port.port)
             claims.append((record, addresses, port))
     yield owners, claims
@@ -118,7 +121,7 @@ def _rank(record: InstanceRecord) -> Rank:
     return (STATUSES.index(record.spec.status),)
 
 
-def _ports(ports: Iterable[Port], selector: str | None) -> Iterable[Port]:
+def _ports(ports: Iterable[Port], selector: str | None) -> Collection[Port]:
     """Return the TCP ports with this name or number, or all of them, with one entry per number."""
     by_number: dict[int, Port] = {}
     for port in ports:
@@ -127,6 +130,16 @@ def _ports(ports: Iterable[Port], selector: str | None) -> Iterable[Port]:
             if first is not port:
                 by_number[port.port] = min(first, port, key=_name_rank)
     return by_number.values()
+
+
+def _undeclared_port(spec: Instance, selector: str | None) -> list[Port]:
+    """Return the lowest matching port on which a project's container listens. Each further one would mostly fail."""
+    meta = dict(spec.meta)
+    # Outside the projects, other hosts reach only declared ports. A host's address leads only to published ones.
+    if projects.PROJECT not in meta or meta.get(reach.PUBLISHED) in spec.addresses:
+        return []
+    numbers = [number for number in container_meta.listening_numbers(meta) if selector in (None, str(number))]
+    return [Port(None, min(numbers))] if numbers else []
 
 
 def _name_rank(port: Port) -> Rank:
@@ -154,4 +167,5 @@ def _labels(record: InstanceRecord, port: Port) -> dict[str, str]:
 
 def _meta(pairs: Iterable[tuple[str, str]]) -> Iterator[tuple[str, str]]:
     for key, value in pairs:
-        yield f"{PREFIX}meta_{_INVALID_LABEL_CHAR.sub('_', key)}", value
+        if key not in _VOLATILE_META:
+            yield f"{PREFIX}meta_{_INVALID_LABEL_CHAR.sub('_', key)}", value

@@ -57,6 +57,7 @@ from discovery.registry.agent_contacts import AgentContacts
 from discovery.registry.disk_health import DiskHealth
 from discovery.registry.metrics import conditions_of
 from discovery.registry.readiness import REMOVED, Freshness, Problem, problems
+from discovery.registry.traefik_board import TraefikBoard
 from discovery.registry.waiters import ChangeNotifier
 from discovery.reserved_keys.core_keys import NODES
 from discovery.store import Outcome, Store
@@ -155,6 +156,7 @@ class Registry:
         )
         self._carryover = Carryover(raft, self.lead, self._tasks, lambda: self.store, self.evictions)
 
+        self.traefik = TraefikBoard(raft, lambda: self.store, self._clock)
         self.agents = AgentContacts(
             raft,
             self._tasks,

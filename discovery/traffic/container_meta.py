@@ -37,6 +37,11 @@ def listening_text(ports: Iterable[int]) -> str:
     return ",".join(texts) or "none"
 
 
+def listening_numbers(meta: Mapping[str, str]) -> list[int]:
+    """Return the numbers of the TCP ports at which a container is known to accept connections."""
+    return [int(port.removesuffix("/tcp")) for port in listening_ports(meta) or () if port.endswith("/tcp")]
+
+
 def listening_ports(meta: Mapping[str, str]) -> frozenset[str] | None:
     """Return the ports at which a container accepts connections, or ``None`` if its host has not said."""
     if LISTENING not in meta:

@@ -38,6 +38,7 @@ from discovery.containers.tracker.registrar import REGISTRY_ERRORS
 from discovery.containers.tracker.resolver_watcher import ResolverWatcher
 from discovery.containers.tracker.tasks import TrackerTasks
 from discovery.containers.tracker.telemetry import Telemetry
+from discovery.containers.tracker.traefik_reporter import TraefikReporter
 from discovery.containers.tracker.watcher import EngineWatcher
 from discovery.system import listener, process, resources
 from discovery.system.tasks import wait_for_event
@@ -124,6 +125,7 @@ class Tracker:
         self._client = client
         self._tasks = TrackerTasks()
         self._reconciler = Reconciler(self._client, settings.host, self._telemetry, self._tasks, settings.environment)
+        self._traefik = TraefikReporter(self._client, self._reconciler)
         options = desired.Options(
             settings.host,
             address.Options(settings.host_address, settings.network, settings.host),
@@ -181,6 +183,8 @@ class Tracker:
         jobs += [watcher.inventory.run for watcher in self._watchers]
         if self._daemon is not None:
             jobs += [partial(self._report, self._daemon), partial(self._ports.run, self._daemon.link.send)]
+        if self._network is not None:
+            jobs.append(self._traefik.run)
 
         async with self._client, contextlib.AsyncExitStack() as stack:
             for watcher in self._watchers:
@@ -237,7 +241,7 @@ class Tracker:
 
     def _network_conditions(self) -> Sequence[conditions.Condition]:
         if self._network is not None:
-            return self._network.conditions()
+            return [*self._network.conditions(), *self._traefik.conditions()]
         try:
             socket.if_nametoindex(OVERLAY_INTERFACE)
         except OSError:

@@ -19,7 +19,7 @@ import random
 import re
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import partial
-from typing import Any, Final, NamedTuple, cast
+from typing import Any, Final, NamedTuple
 
 from discovery import limits
 from discovery.client import bulk
@@ -70,6 +70,7 @@ class Reconciler:
     Attributes:
         predecessors: the previous trackers that were discovered by adopting their registrations.
         needs_sweep: set when the registry may have instances of exited containers that no task knows of.
+        has_new_labels: set when a container with Traefik labels has been registered.
 
     Args:
         host: the host name stored in this tracker's registrations.
@@ -83,6 +84,7 @@ class Reconciler:
         self.planner = Planner()
         self.predecessors: set[Predecessor] = set()
         self.needs_sweep = asyncio.Event()
+        self.has_new_labels = asyncio.Event()
         self._environment = environment
         self._client = client
         self._registrar = Registrar(client, tasks)
@@ -249,7 +251,7 @@ class Reconciler:
             return 0.0
         if not response.ok:
             return self._on_rejected(claim, response)
-        instance, meta, engine = response.value, response.value["meta"], _meta(claim)[META_ENGINE]
+        instance, meta, engine = response.value, response.value["meta"], claim.meta[META_ENGINE]
         origin = meta.get(META_HOST, ""), meta.get(META_ENGINE, "")
         same_engine = origin == (self._host, engine)
         own = self._claim_for(instance)
@@ -328,6 +330,8 @@ class Reconciler:
         key, lease, revision = claim.key, response.value["lease"], response.value["revision"]
         registration = Registered(claim.container, _lease_of(response.value), revision, claim.body, claim.status)
         self.planner.mark_registered(key, registration)
+        if claim.offer is not None:
+            self.has_new_labels.set()
         # A status change does not renew the lease, so it must not postpone the heartbeat.
         if lease and (renewed or key not in self._renewals):
             self._renewals[key] = Renewal(float(lease["ttl"]), lease["id"])
@@ -441,7 +445,7 @@ class Reconciler:
     def _claim_for(self, instance: dict[str, Any]) -> Claim | None:
         """Return the claim that the container of a registered instance has on it."""
         claims = self.planner.claims(_key_of(instance))
-        return next((claim for claim in claims if _meta(claim)[META_ID] == instance["meta"].get(META_ID)), None)
+        return next((claim for claim in claims if claim.meta[META_ID] == instance["meta"].get(META_ID)), None)
 
     def _inherit(self, instance: dict[str, Any], *, is_unwanted: bool) -> None:
         """Take over a previous tracker's registration, so that it is renewed or removed even without a quorum.
@@ -497,10 +501,6 @@ def _key_of(instance: dict[str, Any]) -> Key:
 def _lease_of(instance: dict[str, Any]) -> str | None:
     lease = instance["lease"]
     return lease["id"] if lease else None
-
-
-def _meta(claim: Claim) -> dict[str, str]:
-    return cast(dict[str, str], claim.body["meta"])
 
 
 def _from_response(container: str, instance: dict[str, Any]) -> Registered:

@@ -68,7 +68,9 @@ async def test_routes_enforce_the_documented_permissions(caller: str, registry: 
     async with serving(registry, "none") as client:
         for route, method, endpoint in endpoints():
             path, permission, scope = route.pattern, endpoint.permission, endpoint.scope
-            is_for_agents = path.startswith("/api/v1/agents/")  # the handler requires system/agents
+            is_for_agents = path.startswith(("/api/v1/agents/", "/api/v1/traefik"))  # these require system/agents
+            if path.startswith("/v1/traefik/"):  # no caller here has the rule that names Traefik
+                permission, scope = "operate", "all"
             expected = allowed(permission, "all" if is_for_agents else scope, CALLERS[caller])
             expected = expected and not (scope == "caller" and caller == "wrong")
             if path == "/api/v1/watch" and expected:

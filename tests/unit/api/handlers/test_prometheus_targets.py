@@ -152,3 +152,36 @@ async def test_index_is_that_of_the_requested_service(client: Any) -> None:
 async def test_ipv6_target_has_brackets(client: Any) -> None:
     await client.request("PUT", f"{WEB}/web-0", {"address": "2001:db8::7", "port": 80})
     assert [group["targets"] for group in (await client.request("GET", PATH)).json] == [["[2001:db8::7]:80"]]
+
+
+LISTENS = {"container.project": "web.shop", "container.listening": "10000/tcp,8080/tcp"}
+
+
+@pytest.mark.parametrize(
+    ("meta", "ports", "query", "expected"),
+    [
+        (LISTENS, [], "", ["8080"]),
+        (LISTENS, [], "port=10000", ["10000"]),
+        (LISTENS, [], "port=9100", []),
+        (LISTENS, [], "port=metrics", []),
+        (LISTENS, [80], "", ["80"]),
+        (LISTENS, [80], "port=8080", ["8080"]),
+        (LISTENS | {"container.listening": "none"}, [], "", []),
+        (LISTENS | {"container.published": "10.0.0.7"}, [80], "port=8080", []),
+        ({"container.listening": "8080/tcp"}, [], "", []),
+    ],
+)
+async def test_container_of_a_project_gets_one_target_that_it_has_not_declared(
+    client: Any, meta: dict[str, str], ports: list[int], query: str, expected: list[str]
+) -> None:
+    await client.register("web-0", meta=meta, ports=[{"port": port} for port in ports])
+    groups = (await client.request("GET", f"{PATH}?{query}")).json
+    assert [group["targets"] for group in groups] == [[f"10.0.0.7:{port}"] for port in expected]
+
+
+async def test_observations_about_a_container_add_no_label(client: Any) -> None:
+    await client.register("web-0", ports=[{"port": 80}])
+    before = (await client.request("GET", PATH)).json
+    observed = {f"container.{key}": "x" for key in ("listening", "dns", "unmapped", "traefik")}
+    await client.register("web-0", ports=[{"port": 80}], meta=observed)
+    assert (await client.request("GET", PATH)).json == before

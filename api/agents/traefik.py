@@ -1,0 +1,39 @@
+"""The handler with which a container tracker reports Traefik labels (:mod:`discovery.traffic.traefik`)."""
+
+from __future__ import annotations
+
+from typing import Final, cast
+
+from aiohttp import web
+
+from discovery import limits
+from discovery.api.request.context import ALREADY_VISIBLE, JSON, Call
+from discovery.api.request.token_access import speaks_for
+from discovery.api.schema.types import TEXT, Body, Field, integer_range, list_of, map_of
+from discovery.registry.traefik_board import HasTraefikBoard
+from discovery.reserved_keys.agents import PERMISSION_TARGET
+from discovery.traffic.traefik import BATCH_MAX, Offer
+
+
+async def report(call: Call) -> web.StreamResponse:
+    """Report the Traefik labels of a host's containers. Those of other hosts or unknown instances are ignored."""
+    if not speaks_for(call.access, None):  # a label can attract the requests for any host name
+        call.require("register", PERMISSION_TARGET)
+    offers = []
+    for offer in BODY.read(call.body)["containers"]:
+        record = call.store.instance(offer.namespace, offer.service, offer.id)
+        if record is not None and speaks_for(call.access, record.spec.host):
+            offers.append(offer)
+    await cast(HasTraefikBoard, call.registry).traefik.publish(offers)
+    return call.responses.build(204, None, JSON, ALREADY_VISIBLE)
+
+
+_OFFER: Final = Body(
+    {
+        **{name: Field(TEXT, "Of the instance", required=True) for name in ("namespace", "service", "id")},
+        "container": Field(TEXT, "The metadata container.id of the instance", required=True),
+        "port": Field(integer_range(0, 65_535), "The lowest TCP port that it exposes, or 0", required=True),
+        "labels": Field(map_of(TEXT, limits.TRAEFIK_LABELS_MAX), required=True),
+    }
+)
+BODY: Final = Body({"containers": Field(list_of(_OFFER.kind_of(Offer), BATCH_MAX), required=True)})

@@ -1,0 +1,346 @@
+"""The catalog for Traefik: which containers it offers, under which names, and who gets their labels."""
+
+import asyncio
+import gzip
+import logging
+from types import SimpleNamespace
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from discovery import feature_levels, limits
+from discovery.access import host_tokens
+from discovery.client.async_http import AsyncClient
+from discovery.command import Deregister, MarkPorts, PortState, PutToken
+from discovery.containers.model import address
+from discovery.containers.model.desired import Options, desired_state
+from discovery.containers.tracker import traefik_reporter
+from discovery.containers.tracker.reconciler import Reconciler
+from discovery.containers.tracker.tasks import TrackerTasks
+from discovery.containers.tracker.telemetry import Telemetry
+from discovery.errors import NotFound
+from discovery.feed.edge_frames import LEVEL_HEADER
+from discovery.registry import traefik_board
+from discovery.registry.traefik_board import TraefikBoard
+from discovery.security import tokens
+from discovery.store import Store
+from discovery.traffic import reach, traefik
+from harness.api.reads import describe
+from harness.api.server import Client, serving
+from harness.containers import samples
+from harness.fakes.container_hosts import DOCKER, container, host
+from harness.waiting import until
+
+CATALOG = "/v1/traefik/proxy/v1/catalog/services"
+HEALTH = "/v1/traefik/proxy/v1/health/service"
+HASH = "$apr1$H6uskkkW$IgXLP6ewTrSuBkTrqE8wj"
+ENABLED = {"traefik.enable": "true"}
+WITH_HASH = ENABLED | {"traefik.http.middlewares.auth.basicauth.users": f"ann:{HASH}"}
+OPERATOR, OWN = tokens.generate("operator@n1", ("operate",))
+FOR_TRAEFIK = ("read", "read:system/traefik")
+
+
+class Node:
+    """A node that requires tokens, the hosts h1 and h2 with the overlay, and a Traefik on h2."""
+
+    def __init__(self, registry, client):
+        self.registry, self.anonymous, self.now_s = registry, client, 0.0
+        self.handlers, self.sent = {}, []
+        raft = SimpleNamespace(status=registry.status, on_request=self.handlers.__setitem__, request=self._request)
+        registry.traefik = TraefikBoard(raft, lambda: registry.store, lambda: self.now_s)
+        self.operator = self.holder_of(OPERATOR)
+        self.traefik = self.client(*FOR_TRAEFIK)
+
+    async def _request(self, peer, kind, payload, timeout_s):
+        self.sent.append((peer, kind, payload))
+        raise NotFound("as a node of an earlier release responds")
+
+    def holder_of(self, secret):
+        headers = {"Authorization": f"Bearer {secret}"} if secret else {}
+        return Client(self.anonymous.session, self.anonymous.port, self.anonymous.server, headers)
+
+    def client(self, *rules, name=""):
+        secret, token = tokens.generate(name or f"t{self.registry.index}", rules)
+        self.registry.apply(PutToken(token))
+        return self.holder_of(secret)
+
+    def register(self, number, meta=None, **fields):
+        mapped = {"cluster_address": f"10.210.1.{number}", "traefik": "true"}
+        spec = container(f"c{number}", "h1", f"172.17.0.{number}", **(mapped if meta is None else meta))
+        spec = replace(spec, **{"namespace": "shop"} | fields)
+        self.registry.register(spec)
+        return traefik.Offer(spec.namespace, spec.service, spec.id, spec.id, 80, ENABLED)
+
+    async def report(self, *offers, client=None):
+        body = {"containers": msgspec.to_builtins(offers)}
+        return (await (client or self.operator).request("POST", traefik.PATH, body)).status
+
+    async def run(self, number, labels=ENABLED, meta=None, **fields):
+        assert await self.report(replace(self.register(number, meta, **fields), labels=labels)) == 204
+
+    async def offered(self, name="web.shop", client=None):
+        response = await (client or self.traefik).request("GET", f"{HEALTH}/{name}")
+        assert response.status == 200, response.body
+        return [entry["Service"] for entry in response.json]
+
+    async def addresses(self):
+        return sorted(each["Address"] for each in await self.offered())
+
+
+@pytest.fixture
+def anonymous():
+    return "read"
+
+
+@pytest.fixture
+async def node(registry, anonymous, monkeypatch):
+    monkeypatch.setattr("discovery.api.request.context.Call.source", "10.0.0.2")
+    registry.enable_agents()
+    async with serving(registry, anonymous, OWN) as client:
+        node = Node(registry, client)
+        for number in (1, 2):
+            await describe(node.operator, host(number, DOCKER, has_overlay=True))
+        yield node
+
+
+# Which containers
+
+
+async def test_catalog_has_the_cluster_address_the_port_and_the_labels(node):
+    await node.run(2)
+    tags = ["traefik.enable=true", "traefik.http.services.web-shop:shop.loadbalancer.server.port="]
+    assert (await node.traefik.request("GET", CATALOG)).json == {"web.shop": tags}
+    assert await node.offered() == [{"ID": "web.shop/c2", "Address": "10.210.1.2", "Port": 80, "Tags": tags}]
+
+
+async def test_container_without_expose_gets_its_lowest_listening_port(node):
+    offer = node.register(2, {"cluster_address": "10.210.1.2", "listening": "10000/tcp,8080/tcp"})
+    await node.report(replace(offer, port=0))
+    assert [each["Port"] for each in await node.offered()] == [8080]
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"status": "not_ready"},
+        {"status": "draining"},
+        {"status": "maintenance"},
+        {"meta": {"cluster_address": "10.210.1.3", "environment": "staging"}},
+        {"meta": {"published": "10.0.0.1"}},  # the labels name the container's ports, not the host's
+    ],
+)
+async def test_container_that_must_get_no_request_is_not_offered(node, fields):
+    await node.run(2)
+    await node.run(3, **fields)
+    assert await node.addresses() == ["10.210.1.2"]
+
+
+async def test_newest_replica_whose_server_has_died_is_not_offered(node):
+    await node.run(2)
+    await node.run(3, WITH_HASH)
+    revision = node.registry.store.instance("shop", "web", "c3").mod_revision
+    node.registry.apply(MarkPorts("h1", (PortState("shop", "web", "c3", revision, True),)))
+    assert await node.addresses() == ["10.210.1.2"]
+
+
+async def test_container_with_host_networking_is_offered_at_its_hosts_address(node):
+    await node.run(2, meta={"unmapped": "host_network"}, addresses=("10.0.0.1",))
+    assert await node.addresses() == ["10.0.0.1"]
+
+
+async def test_successor_with_the_same_instance_id_inherits_no_labels(node):
+    await node.report(replace(node.register(2), container="previous"))
+    assert await node.addresses() == []
+
+
+async def test_newest_ready_replica_decides_about_changed_labels(node):
+    await node.run(2)
+    await node.run(3, WITH_HASH, status="not_ready")
+    assert await node.addresses() == ["10.210.1.2"]
+    await node.run(3, WITH_HASH)
+    assert await node.addresses() == ["10.210.1.3"]
+
+
+async def test_host_without_the_container_network_gets_an_error(node):
+    await describe(node.operator, host(2, DOCKER))
+    response = await node.traefik.request("GET", CATALOG)
+    assert response.status == 400
+    assert b"container network" in response.body
+
+
+# Names
+
+
+@pytest.mark.parametrize(
+    ("label", "tag"),
+    [
+        ("http.routers.a.rule=Host(`a`)", "http.routers.a:shop.rule=Host(`a`)"),
+        ("HTTP.Routers.A.Service=b", "HTTP.Routers.A:shop.Service=b:shop"),
+        ("tcp.routers.a.service=b@docker", "tcp.routers.a:shop.service=b:shop"),
+        ("http.routers.a.service=api@internal", "http.routers.a:shop.service=api@internal"),
+        ("http.routers.a.middlewares=own, x@docker,y@file", "http.routers.a:shop.middlewares=own:shop,x:proxy,y@file"),
+        ("http.routers.a.middlewares=", "http.routers.a:shop.middlewares="),
+        ("http.middlewares.a.chain.middlewares=own", "http.middlewares.a:shop.chain.middlewares=own:shop"),
+        ("http.middlewares.a.errors.service=b", "http.middlewares.a:shop.errors.service=b:shop"),
+        ("http.middlewares.a.headers.x.service=b", "http.middlewares.a:shop.headers.x.service=b"),
+        ("constraint-label=public", "constraint-label=public"),
+    ],
+)
+def test_names_and_references_belong_to_the_project(label, tag):
+    key, _, value = f"traefik.{label}".partition("=")
+    offer = traefik.Offer("shop", "web", "c", "c", 80, {key: value})
+    assert f"traefik.{tag}" in traefik.tags(offer, {"own"}, "proxy")
+
+
+def test_tcp_router_gets_no_http_service():
+    offer = traefik.Offer("shop", "db", "c", "c", 80, {"traefik.tcp.routers.a.rule": "HostSNI(`*`)"})
+    assert traefik.tags(offer, (), "proxy")[1:] == ["traefik.tcp.services.db-shop:shop.loadbalancer.server.port="]
+
+
+async def test_middleware_of_an_unhealthy_container_is_not_replaced_by_that_of_the_proxy(node):
+    await node.run(2, ENABLED | {"traefik.http.routers.web.middlewares": "auth"})
+    await node.run(3, WITH_HASH, service="login", status="not_ready")
+    [web] = await node.offered()
+    assert "traefik.http.routers.web:shop.middlewares=auth:shop" in web["Tags"]
+
+
+# Who gets and sets labels
+
+
+@pytest.mark.parametrize("path", [CATALOG, f"{HEALTH}/web.shop"])
+async def test_only_a_token_that_is_meant_for_traefik_gets_labels(node, path):
+    await node.run(2, WITH_HASH)
+    edge = node.client(*host_tokens.EDGE_RULES, name="joined-edge-h2")
+    wide = [node.client(rule) for rule in ("read", "register", "read:system", "read:*/traefik", "operate:shop")]
+    for client in (node.anonymous, edge, *wide):
+        response = await client.request("GET", path)
+        assert response.status == 403
+        assert b"read:system/traefik" in response.body
+    for client in (node.traefik, node.operator):
+        assert HASH.encode() in (await client.request("GET", path)).body
+
+
+@pytest.mark.parametrize("anonymous", ["operate"])
+async def test_node_that_checks_no_tokens_gives_labels_to_nobody(node):
+    await node.run(2, WITH_HASH)
+    assert (await node.anonymous.request("GET", CATALOG)).status == 403
+
+
+@pytest.mark.parametrize("anonymous", ["none"])
+async def test_token_gets_only_the_projects_that_it_may_read(node):
+    await node.run(2)
+    await node.run(3, namespace="blog")
+    client = node.client("read:blog", "read:system/traefik")
+    assert list((await client.request("GET", CATALOG)).json) == ["web.blog"]
+    assert await node.offered(client=client) == []
+
+
+async def test_only_the_containers_host_sets_its_labels(node):
+    offer = node.register(2, {"cluster_address": "10.210.1.2"})
+    assert await node.report(offer, client=node.client("register:shop")) == 403
+    await node.report(offer, client=node.client(*host_tokens.EDGE_RULES, name="joined-edge-h2"))
+    assert await node.addresses() == []
+    await node.report(offer, client=node.client(*host_tokens.EDGE_RULES, name="joined-edge-h1"))
+    assert await node.addresses() == ["10.210.1.2"]
+
+
+# The nodes
+
+
+async def test_labels_reach_the_other_nodes_although_one_refuses_them(node):
+    node.registry.set_member("n2")
+    await node.run(2)
+    [(peer, kind, payload)] = node.sent
+    assert peer == "n2"
+    node.registry.traefik.offers.clear()
+    node.handlers[kind]("n2", payload)
+    assert await node.addresses() == ["10.210.1.2"]
+
+
+async def test_started_node_fails_while_it_may_lack_labels(node):
+    await node.run(2)
+    node.register(3)
+    assert (await node.traefik.request("GET", CATALOG)).status == 500
+    node.now_s += traefik_board.WARM_UP_S
+    assert await node.addresses() == ["10.210.1.2"]
+
+
+async def test_labels_of_a_removed_instance_are_forgotten(node):
+    await node.run(2)
+    await node.run(3)
+    node.registry.apply(Deregister("shop", "web", "c2"))
+    node.now_s += traefik_board.PRUNE_S
+    await node.report()
+    assert list(node.registry.traefik.offers["shop"]) == [("web", "c3")]
+
+
+# From the tracker
+
+
+def claim_of(id, labels, *, is_mapped=True):
+    found = samples.container(labels, Id=id * 64, Name=f"/{id}")
+    [claim] = desired_state(found, Options("h1", address.Options())).claims
+    meta = claim.meta | ({reach.CLUSTER_ADDRESS: "10.210.1.2"} if is_mapped else {})
+    return replace(claim, body={**claim.body, "meta": meta})
+
+
+@pytest.fixture
+async def tracker(node, monkeypatch):
+    monkeypatch.setattr(traefik_reporter, "GATHER_S", 0.01)
+    tasks = TrackerTasks()
+    async with AsyncClient([f"http://127.0.0.1:{node.anonymous.port}"], OPERATOR, tls_context=lambda: False) as client:
+        reconciler = Reconciler(client, "h1", Telemetry(), tasks)
+        reporter = traefik_reporter.TraefikReporter(client, reconciler)
+        tasks.spawn("reporter", reporter.run())
+        yield SimpleNamespace(add=lambda claim: reconciler.set_claims(claim.container, [claim]), reporter=reporter)
+        tasks.close()
+        await asyncio.sleep(0)
+
+
+@pytest.mark.parametrize("labels", [{}, {"traefik.enable": "false"}, {"traefik.http.routers.a.rule": "Host(`a`)"}])
+def test_container_that_does_not_enable_traefik_has_no_offer(labels):
+    assert claim_of("a", labels).offer is None
+
+
+def test_registration_has_no_label_and_no_new_field():
+    plain, routed = claim_of("a", {}), claim_of("a", WITH_HASH)
+    assert routed.body == {**plain.body, "meta": plain.meta | {traefik.ENABLED: "true"}}
+
+
+async def test_hash_leaves_a_node_in_no_other_way(node, tracker, caplog):
+    caplog.set_level(logging.DEBUG)
+    commands = []
+    apply = Store.apply
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Store, "apply", lambda store, data, meta: commands.append(data) or apply(store, data, meta))
+        tracker.add(claim_of("a", WITH_HASH | {"discovery.port": "80"}))
+        await until(lambda: node.registry.traefik.offers)
+    assert HASH in str(await node.offered("web.default"))
+
+    # DNS, backups, edges, syncs and the UI have only what these commands have stored.
+    assert commands
+    assert not any(HASH.encode() in command for command in commands)
+    native = [f"/api/v1/{path}" for path in ("instances", "events", "sd/prometheus", "feed")]
+    for path in (*native, "/v1/health/service/web", "/v1/catalog/service/web", "/eureka/apps"):
+        body = (await node.operator.request("GET", path, headers={LEVEL_HEADER: str(feature_levels.LEVEL)})).body
+        body = gzip.decompress(body) if path.endswith("/feed") else body
+        assert b"a" * 12 in body, path
+        assert HASH.encode() not in body
+    assert HASH.encode() not in (await node.operator.request("GET", "/api/v1/audit")).body
+    assert HASH not in caplog.text
+
+
+async def test_containers_that_cannot_be_offered_stay_registered_and_are_named(node, tracker):
+    many = {f"traefik.{number}": "" for number in range(limits.TRAEFIK_LABELS_MAX)}
+    tracker.add(claim_of("a", ENABLED | many))
+    tracker.add(claim_of("b", ENABLED | {"traefik.long": "x" * limits.TRAEFIK_LABELS_BYTES_MAX}))
+    tracker.add(claim_of("c", ENABLED, is_mapped=False))
+    tracker.add(claim_of("d", ENABLED))
+    await until(lambda: node.registry.traefik.offers and len(list(tracker.reporter.conditions())) == 2)
+
+    assert len(node.registry.store.instances("default", "web")) == 4
+    assert list(node.registry.traefik.offers["default"]) == [("web", "d" * 12)]
+    too_long, unmapped = (condition.what for condition in tracker.reporter.conditions())
+    assert "container a, b to Traefik, because it has more than 512 Traefik labels or 32768 bytes" in too_long
+    assert unmapped == "does not offer the container c to Traefik, because it has no cluster address"
