@@ -27,6 +27,11 @@ PROJECT_TESTS = (
     "test_call_of_a_new_container_waits_until_its_host_has_identified_it[there]",
     "test_next_owner_of_a_bridge_address_does_not_inherit_access[here]",
     "test_no_caller_appears_in_the_servers_own_subnet[True]",
+    "test_callers_host_alone_counts_each_call_and_each_refusal[1]",
+    "test_calls_are_counted_through_a_replacement_of_the_rules",
+    "test_stand_in_gets_the_queries_with_the_source_of_the_callers_group[1]",
+    "test_service_address_answers_ping_while_it_has_slots[1]",
+    "test_only_members_call_a_last_resort[1]",
 )
 FILES = [
     *(f"tests/drills/test_service_address_kernel.py::{name}" for name in SERVICE_TESTS),

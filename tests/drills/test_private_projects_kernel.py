@@ -249,6 +249,24 @@ def test_callers_host_alone_counts_each_call_and_each_refusal(shop, br_netfilter
                 assert each.kernel.read_calls() == ({}, {})
 
 
+def test_calls_are_counted_through_a_replacement_of_the_rules(shop):
+    there = shop.site.there
+    member = shop.start(there, BACK)
+    shop.apply()
+    assert member.call(SERVICE) == "web"
+
+    there.apply(tunnel=replace(there.plan.tunnel, mss=1000))
+    assert member.call(SERVICE) == "web"
+
+    with there.inside():
+        connections, _ = there.kernel.read_calls()
+    assert list(connections.values()) == [2]
+    there.shell("nft delete table ip discovery_calls")
+    assert there.poll()
+    there.apply()
+    assert not there.poll()
+
+
 def test_udp_follows_the_same_rule(shop):
     members = [shop.start(host, BACK) for host in shop.hosts]
     strangers = [shop.start(host, BLOG) for host in shop.hosts]

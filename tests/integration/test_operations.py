@@ -49,13 +49,14 @@ OTHER_PROCESSES = ("discovery_containers_", "discovery_edge_", "discovery_sync_"
 WITH_TOKENS = {"discovery_token_expiry_timestamp_seconds"}  # absent while no token expires
 CONDITION = "discovery_host_condition"  # absent while everything works
 REFUSED_CLIENT = "discovery_dns_refused_client"  # only while a refused client keeps asking
+CALLS = "discovery_calls_total"  # only once a container host has counted one
 FAILED_AGENT = "discovery_agent_failed"  # only while an agent has failed
 
 
 def test_node_exports_exactly_the_documented_metrics(exported: dict[str, str]) -> None:
     documented = set(re.findall(r"^\| `(discovery_\w+)` \|", (ROOT / "docs/reference/metrics.md").read_text(), re.M))
     assert {name for name in documented if not name.startswith(OTHER_PROCESSES)} - WITH_TOKENS == {
-        name for name in (*exported, CONDITION, FAILED_AGENT, REFUSED_CLIENT) if name.startswith("discovery_")
+        name for name in (*exported, CALLS, CONDITION, FAILED_AGENT, REFUSED_CLIENT) if name.startswith("discovery_")
     }
 
 

@@ -9,7 +9,7 @@ from typing import Final
 import msgspec
 
 from discovery.network.kernel import nftables
-from discovery.network.kernel.rules import CALLS_MAX
+from discovery.network.kernel.rules import CALLS_MAX, CALLS_TABLE, TABLE
 from discovery.network.model.calls import Call
 
 _PROTOCOLS: Final[dict[int, str]] = {socket.IPPROTO_TCP: "tcp", socket.IPPROTO_UDP: "udp"}
@@ -29,13 +29,13 @@ class Readings(msgspec.Struct, frozen=True):
     @property
     def is_crowded(self) -> bool:
         """Whether to empty the sets. Their elements outlast the containers."""
-        return len(self.calls) > CALLS_MAX // 2
+        return max(len(self.calls), len(self.refusals)) > CALLS_MAX // 2
 
 
 def read() -> Readings:
     """Return the current counts. Raises OSError."""
-    refusals = nftables.element_counts("refusals")  # first, so that each refusal has its call
-    calls = nftables.element_counts("calls")
+    refusals = nftables.element_counts(TABLE)  # first, so that each refusal has its call
+    calls = nftables.element_counts(CALLS_TABLE)
     return Readings(calls, refusals, was_full=len(calls) >= CALLS_MAX)
 
 

@@ -174,7 +174,7 @@ class Kernel:
         self.service_error = ""
         self.readings = call_counts.Readings()
         self.has_new_calls = False
-        self._counted = 0
+        self._counted: tuple[int | None, int | None] = None, None
         # What is installed, or None if that is unknown, as after a step that has failed.
         self._plan: KernelPlan | None = None
         self._ruleset: rules.Ruleset | None = None
@@ -255,15 +255,16 @@ class Kernel:
             raise OSError("another program has removed the new rules at once")
         self._ruleset = wanted
         if installed is None or installed.frame != wanted.frame:
-            self._dropped_in_table = self._counted = 0
-            self.readings = call_counts.Readings()
+            self._dropped_in_table = 0
+            self._counted = None, None
+            self.readings = call_counts.Readings(self.readings.calls)
 
     def read_calls(self) -> tuple[dict[Call, int], dict[Call, int]]:
         """Return the new connections and the refusals since the last time. Raises OSError."""
         self.has_new_calls = False
         before, after = self.readings, call_counts.read()
         if after.is_crowded:
-            self._commit("".join(f"flush set ip {rules.TABLE} {name}\n" for name in rules.COUNTING_SETS))
+            self._commit("".join(f"flush set ip {table} {name}\n" for table, name in rules.COUNTING_SETS.items()))
         self.readings = call_counts.Readings(was_full=after.was_full) if after.is_crowded else after
         return call_counts.increases(before.calls, after.calls), call_counts.increases(before.refusals, after.refusals)
 
@@ -327,8 +328,12 @@ class Kernel:
     def poll(self) -> bool:
         """Read what the kernel sends no event for. Return whether the plan must be applied again. Raises OSError."""
         counters = nftables.counters()
-        self.has_new_calls |= counters.get("counted", 0) != self._counted
-        self._counted = counters.get("counted", 0)
+        counted = counters.get("called"), counters.get("refused")
+        self.has_new_calls |= counted != self._counted
+        self._counted = counted
+        if "called" not in counters:  # another program has removed that table
+            self._plan = None
+            return True
         if self.service_error:  # its cause may have passed
             return True
         new_drops = counters.get("offered", 0) - counters.get("passed", 0) - self._dropped_in_table

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from discovery.network.kernel import fence_table, service_table
-from discovery.network.kernel.rules import COUNTING_SETS, GUARD_CHAINS, TABLE
+from discovery.network.kernel.rules import CALLS_TABLE, COUNTING_SETS, GUARD_CHAINS, TABLE
 from discovery.system import netlink
 
 NETLINK_NETFILTER: Final = 12
@@ -28,6 +28,7 @@ _NLM_F_REQUEST: Final = 1
 _HEADER: Final = struct.Struct("!BxH")  # struct nfgenmsg: family, and subsystem or generation
 _BATCH: Final = _HEADER.pack(socket.AF_UNSPEC, _DELTABLE >> 8)
 _OWN_TABLE: Final = netlink.attribute(_TABLE, TABLE.encode() + b"\0")
+_CALLS_TABLE: Final = netlink.attribute(_TABLE, CALLS_TABLE.encode() + b"\0")
 _SERVICE_TABLE: Final = netlink.attribute(_TABLE, service_table.TABLE.encode() + b"\0")
 _FENCE_TABLE: Final = netlink.attribute(_TABLE, fence_table.TABLE.encode() + b"\0")
 _IPTABLES_TABLE: Final = "filter"
@@ -104,22 +105,23 @@ def contents() -> set[object]:
             found.update((family, payload[_HEADER.size :]) for payload in _dump(kind, family, _OWN_TABLE))
         for payload in _dump(_GETSET, family, _OWN_TABLE):
             name = _attributes(payload)[_SET_NAME]
-            if netlink.text(name) not in COUNTING_SETS:
-                found.update((family, name, element) for element in _elements(family, name))
+            if netlink.text(name) != COUNTING_SETS[TABLE]:
+                found.update((family, name, element) for element in _elements(family, _OWN_TABLE, name))
     return found
 
 
-def _elements(family: int, name: bytes) -> Iterator[bytes]:
-    for part in _dump(_GETSETELEM, family, _OWN_TABLE, netlink.attribute(_SET_NAME, name)):
+def _elements(family: int, table: bytes, name: bytes) -> Iterator[bytes]:
+    for part in _dump(_GETSETELEM, family, table, netlink.attribute(_SET_NAME, name)):
         for _, element in netlink.attributes_of(_attributes(part)[_SET_ELEMENTS]):
             yield element
 
 
-def element_counts(name: str) -> dict[str, int]:
-    """Return the packets of each element of a set, by its key in hexadecimal. Raises OSError."""
+def element_counts(table: str) -> dict[str, int]:
+    """Return the packets of each element of a table's counting set, by its key in hexadecimal. Raises OSError."""
+    selector = _CALLS_TABLE if table == CALLS_TABLE else _OWN_TABLE
     counts = {}
     with contextlib.suppress(FileNotFoundError):  # the table is gone, or from the previous release
-        for element in _elements(_IP, name.encode() + b"\0"):
+        for element in _elements(_IP, selector, COUNTING_SETS[table].encode() + b"\0"):
             key = _nested(element, _ELEMENT_KEY, _DATA_VALUE)
             packets = _nested(element, _ELEMENT_EXPRESSION, _EXPRESSION_DATA, _COUNTER_PACKETS)
             counts[key.hex()] = int.from_bytes(packets, "big")
@@ -142,17 +144,19 @@ def _dump(kind: int, family: int, table: bytes, selection: bytes = b"") -> Itera
 
 
 def counters() -> dict[str, int]:
-    """Return the packets of each named counter. Raises OSError."""
+    """Return the packets of each named counter of the overlay's table and of that of calls. Raises OSError."""
     packets = {}
-    for counter in map(_attributes, _dump(_GETOBJ, _IP, _OWN_TABLE)):
-        values = dict(netlink.attributes_of(counter[_OBJ_DATA]))
-        packets[netlink.text(counter[_OBJ_NAME])] = int.from_bytes(values.get(_COUNTER_PACKETS, b""), "big")
+    for table in (_OWN_TABLE, _CALLS_TABLE):
+        for counter in map(_attributes, _dump(_GETOBJ, _IP, table)):
+            values = dict(netlink.attributes_of(counter[_OBJ_DATA]))
+            packets[netlink.text(counter[_OBJ_NAME])] = int.from_bytes(values.get(_COUNTER_PACKETS, b""), "big")
     return packets
 
 
 def delete_tables() -> None:
     """Delete those of the overlay's tables that exist. Raises OSError."""
     delete_service_table()
+    _delete_table(_IP, _CALLS_TABLE)
     for family in (_IP, _IP6, _BRIDGE):
         _delete_table(family, _OWN_TABLE)
 

@@ -26,8 +26,9 @@ UNKNOWN_PORT_MARK: Final = "0x400"
 """Marks the calls from a bridge port that is not in the group of known ports."""
 GUARD_CHAINS: Final = frozenset({"prerouting", "input", "tunnel_packet", "forward", "guard", "guard_call"})
 """Without their rules, any machine could send through the tunnel to the host and its containers."""
-COUNTING_SETS: Final = ("calls", "refusals")
-"""The kernel adds their elements, each of which counts the calls from one address to a port of another."""
+CALLS_TABLE: Final = "discovery_calls"
+COUNTING_SETS: Final = {CALLS_TABLE: "calls", TABLE: "refusals"}
+"""By their tables. The kernel adds their elements, each of which counts from one address to a port of another."""
 CALLS_MAX: Final = 8192
 _DELETE_TABLES: Final = "".join(f"add table {table}\ndelete table {table}\n" for table in TABLES)
 """Adds each table first, because deleting a missing one would fail the transaction."""
@@ -37,8 +38,7 @@ _RULES: Final = Template("""
 table ip discovery_overlay {
     counter offered {}
     counter passed {}
-    counter counted {}
-    set calls { type ipv4_addr . ipv4_addr . inet_proto . inet_service; flags dynamic; size $calls_max; }
+    counter refused {}
     set refusals { type ipv4_addr . ipv4_addr . inet_proto . inet_service; flags dynamic; size $calls_max; }
     set peers { type ipv4_addr; }
     set peer_blocks { type ipv4_addr; }
@@ -85,31 +85,17 @@ table ip discovery_overlay {
         drop
     }
 
-    # Only the caller's host counts. These come before any translation, after which no other NAT chain runs.
-    chain count_forwarded {
-        type nat hook prerouting priority -130
-        ip daddr $range meta iifkind "bridge" goto count_call
-    }
-    chain count_own {
-        type nat hook output priority -130
-        ip daddr $range goto count_call
-    }
-    chain count_call {
-        tcp dport $port return
-        tcp flags & (syn | ack) != syn return
-        meta l4proto != $tcp_udp return
-        counter name "counted" add @calls { ip saddr . ip daddr . meta l4proto . th dport counter }
-    }
+    # Only the caller's host counts a refusal.
     chain count_refusal {
         ip saddr & 255.255.255.0 @peer_blocks return
         tcp flags & (syn | ack) != syn return
-        counter name "counted" add @refusals { ip saddr . ct original ip daddr . meta l4proto . tcp dport counter }
+        counter name "refused" add @refusals { ip saddr . ct original ip daddr . meta l4proto . tcp dport counter }
     }
     # Another host or the server has refused a call if a reset answers before the handshake is complete.
     chain count_reset {
         ct original ip saddr & 255.255.255.0 @peer_blocks return
         tcp sport $port return
-        ct direction reply ct state established ct status & assured == 0 counter name "counted" \
+        ct direction reply ct state established ct status & assured == 0 counter name "refused" \
             add @refusals { ct original ip saddr . ct original ip daddr . meta l4proto . tcp sport counter }
     }
 
@@ -267,6 +253,30 @@ table ip discovery_overlay {
         ct state new meta l4proto tcp reject with tcp reset
         meta l4proto != tcp reject
         drop
+    }
+}
+
+# This one keeps its counts when the rules are replaced.
+add table ip discovery_calls
+flush table ip discovery_calls
+table ip discovery_calls {
+    counter called {}
+    set calls { type ipv4_addr . ipv4_addr . inet_proto . inet_service; flags dynamic; size $calls_max; }
+
+    # These come before any translation, after which no other NAT chain runs.
+    chain count_forwarded {
+        type nat hook prerouting priority -130
+        ip daddr $range meta iifkind "bridge" goto count_call
+    }
+    chain count_own {
+        type nat hook output priority -130
+        ip daddr $range goto count_call
+    }
+    chain count_call {
+        tcp dport $port return
+        tcp flags & (syn | ack) != syn return
+        meta l4proto != $tcp_udp return
+        counter name "called" add @calls { ip saddr . ip daddr . meta l4proto . th dport counter }
     }
 }
 

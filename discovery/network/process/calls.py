@@ -50,7 +50,7 @@ class CallCounter:
         self._state = replace(last, totals=replace(last.totals, run=secrets.token_hex(8)))
         self._daemon = daemon
         self._kernel = kernel
-        kernel.readings = last.readings
+        kernel.readings = self._collected = last.readings
         self._situation: Situation | None = None
         self._rounds: deque[tuple[list[Counted], Readings]] = deque(maxlen=ROUNDS_MAX)
         self._has_lost_rounds = False
@@ -70,7 +70,8 @@ class CallCounter:
         if not (must_read or self._kernel.has_new_calls):
             return
         connections, refusals = await asyncio.to_thread(self._kernel.read_calls)
-        if connections or refusals:
+        if self._kernel.readings != self._collected or connections:  # a set that was emptied must be saved too
+            self._collected = self._kernel.readings
             found = calls.counted(connections, refusals, before, situation, time.time_ns() // 1_000_000)
             self._has_lost_rounds |= len(self._rounds) == ROUNDS_MAX
             self._rounds.append((list(found), self._kernel.readings))

@@ -42,7 +42,7 @@ class Programs:
         self.changes = {}
 
     def count(self, offered, passed):
-        self.counters = {"offered": offered, "passed": passed}
+        self.counters = {"offered": offered, "passed": passed, "called": 0}
 
     def add_port(self):
         self.state = HostState((Link("veth1", master="docker0"),))

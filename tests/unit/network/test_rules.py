@@ -77,6 +77,7 @@ def test_name_of_a_bridge_is_neither_syntax_nor_a_wildcard():
 def test_transaction_deletes_each_table_before_it_defines_it():
     text = rules.ruleset(KernelPlan(TUNNEL)).frame
     tables = re.findall(r"(?m)^table (.*) {", text)
+    tables.remove(f"ip {rules.CALLS_TABLE}")  # it keeps its counts
     assert tables == list(rules.TABLES)
     for table in tables:
         assert text.index(f"add table {table}") < text.index(f"delete table {table}") < text.index(f"\ntable {table}")
