@@ -114,6 +114,8 @@ UNDO: Final = 16
 """A restore records the history of its backup, spares the token that runs it, and can be undone."""
 ACTIVE_HOSTS: Final = 16
 """A service can have one active host, and a Compose project belongs to one host or is shared. A restore keeps both."""
+NAMED_EVENTS: Final = 16
+"""The events of a container have its name and its address."""
 FLOOR: Final = 15
 """The level of the previous release. A peer below it is refused, and a leader raises the cluster to it at once."""
 LEVEL: Final = 16

@@ -529,6 +529,7 @@ class Event(msgspec.Struct, frozen=True, gc=False, array_like=True):
         planned: whether somebody asked for a removal; ``None`` for other events, and below feature level 14.
         is_new_process: the client registered without naming an earlier lease. Only a restored history records this,
             because there an agent may put back the drains of the process before.
+        container: the name of a container and the address that its callers see, which outlast its record. Level 16.
     """
 
     kind: EventKind | MarkEventKind
@@ -542,11 +543,14 @@ class Event(msgspec.Struct, frozen=True, gc=False, array_like=True):
     detail: str = ""
     planned: bool | None = None
     is_new_process: bool = False
+    container: tuple[str, str] | None = None
 
     def row(self) -> tuple[object, ...]:
-        """Return the stored form. Without the last two fields it is that of feature level 13."""
-        fields = astuple(self)
-        if self.is_new_process:
+        """Return the stored form. Without the last three fields it is that of feature level 13."""
+        if self.container is not None:
+            return astuple(self)
+        fields = astuple(self)[:-1]
+        if self.is_new_process or self.kind in ("suspect", "cleared"):  # level 15 stores all fields of a mark
             return fields
         return fields[:-2] if self.planned is None else fields[:-1]
 

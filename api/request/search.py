@@ -9,6 +9,7 @@ import msgspec
 
 from discovery.model import Event, InstanceRecord
 from discovery.store.tables.instance_index import Names
+from discovery.traffic import marks
 
 Row = InstanceRecord | Event
 """A registered instance, or the event with which one has failed."""
@@ -47,21 +48,35 @@ def state_of(row: Row) -> State:
     return "critical" if spec.status == "not_ready" else "drained"
 
 
+def _statuses_of(row: Row) -> list[str]:
+    """Return the words that ``status:`` can select a row by."""
+    if isinstance(row, Event):
+        return [state_of(row)]
+    spec = row.spec
+    statuses: list[str] = [state_of(row), spec.status]
+    if spec.suspect:
+        statuses.append("suspect")
+    if spec.is_inactive:
+        statuses.append("inactive")
+    return statuses
+
+
 def text_of(row: Row) -> str:
     """Return the searchable text of a row in lower case, without the names of its service."""
     if isinstance(row, Event):
-        return f"{row.id} {state_of(row)} {_FAILURE_WORDS.get(row.kind, '')} {row.detail}".lower()
+        words = [row.id, *(row.container or ()), state_of(row), _FAILURE_WORDS.get(row.kind, ""), row.detail]
+        return " ".join(words).lower()
     spec = row.spec
-    parts = [spec.id, spec.status, spec.hostname or "", spec.node, spec.host, spec.locality]
+    parts = [spec.id, spec.hostname or "", spec.node, spec.host, spec.locality]
     parts += spec.addresses
     parts += spec.tags
     for port in spec.ports:
         parts.append(f"{port.name or ''}:{port.port}")
     for name, value in spec.meta:
         parts.append(f"{name}={value[:_VALUE_CHARS]}")
-    state = state_of(row)
-    if state != "passing":
-        parts.append(state)
+    parts += [status for status in _statuses_of(row) if status != "passing"]
+    if spec.suspect:
+        parts.append(marks.REASONS.get(spec.suspect, ""))  # an edge may follow a newer cluster
     if spec.mirror is not None:
         parts.append(spec.mirror.sync)
     return " ".join(parts).lower()
@@ -96,8 +111,7 @@ class Search(msgspec.Struct, frozen=True, gc=False):
     def matches(self, row: Row) -> bool:
         """Return whether a row meets all conditions."""
         for start in self.states:
-            has_status = isinstance(row, InstanceRecord) and row.spec.status.startswith(start)
-            if not (has_status or state_of(row).startswith(start)):
+            if not any(status.startswith(start) for status in _statuses_of(row)):
                 return False
         if not self.words:
             return True

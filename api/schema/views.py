@@ -357,6 +357,13 @@ def timestamp(milliseconds: int | None) -> str | None:
     return time.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
+class EventContainer(TypedDict):
+    """The container that an event is about. ``address`` is its cluster address, or else its first one."""
+
+    name: str
+    address: str
+
+
 class EventView(TypedDict):
     """An instance event. Times are in RFC 3339 format.
 
@@ -374,6 +381,7 @@ class EventView(TypedDict):
     detail: str
     planned: bool | None
     suspect: NotRequired[Suspicion]
+    container: NotRequired[EventContainer]
 
 
 def event(record: Event) -> EventView:
@@ -390,6 +398,9 @@ def event(record: Event) -> EventView:
         "detail": public_output(record.detail),
         "planned": record.planned,
     }
+    if record.container is not None:
+        name, address = record.container
+        view["container"] = {"name": name, "address": address}
     if record.kind in ("suspect", "cleared"):
         view["suspect"] = cast("Suspicion", record.detail)
         reason = marks.REASONS.get(view["suspect"], record.detail)  # an edge may follow a newer cluster

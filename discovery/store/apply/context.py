@@ -25,6 +25,7 @@ from discovery.access import actors
 from discovery.command import AuditKind, Failure, LeaseEffect, Written
 from discovery.errors import FieldError
 from discovery.model import (
+    CONTAINER_NAME,
     OWN_SERVICE,
     Change,
     ChangeSet,
@@ -52,7 +53,7 @@ from discovery.store.tables.keyspace import key_scope
 from discovery.store.tables.leases import sorted_attachments
 from discovery.store.tables.ledger import LEASES, owner_of
 from discovery.store.tables.state import Tables
-from discovery.traffic import health, holds, marks, removals
+from discovery.traffic import health, holds, marks, reach, removals
 from discovery.validation.field_errors import summary
 
 _KEYS_THAT_END_MARKS: Final = (
@@ -359,8 +360,16 @@ class ApplyContext:
                 detail[: limits.EVENT_DETAIL_CHARS_MAX],
                 planned,
                 is_new_process,
+                self._container_of(spec),
             )
         )
+
+    def _container_of(self, spec: Instance) -> tuple[str, str] | None:
+        meta = dict(spec.meta)
+        if CONTAINER_NAME not in meta or self.level < feature_levels.NAMED_EVENTS:
+            return None
+        address = meta.get(reach.CLUSTER_ADDRESS) or next(iter(spec.addresses), "")
+        return meta[CONTAINER_NAME][: limits.EVENT_DETAIL_CHARS_MAX], address[: limits.EVENT_DETAIL_CHARS_MAX]
 
     def put_service(self, record: ServiceRecord) -> None:
         """Add or replace the settings of a service."""
@@ -410,7 +419,7 @@ class ApplyContext:
             kind: MarkEventKind = "suspect" if spec.suspect else "cleared"
             detail = spec.suspect or before
             event = Event(kind, *intents.names_of(spec), self.revision, self.wall_ms, self._actor, detail=detail)
-            self._mark_events.append(event)
+            self._mark_events.append(msgspec.structs.replace(event, container=self._container_of(spec)))
 
         if not spec.marks:
             marked_ms = 0

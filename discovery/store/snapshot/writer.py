@@ -292,7 +292,7 @@ class Snapshot:
             "lost": map(LostInstance.row, self._lost),
             "arrivals": self._arrivals,
             "away": self._away,
-            "marks": self._mark_events,
+            "marks": map(Event.row, self._mark_events),
         }
 
 

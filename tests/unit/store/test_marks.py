@@ -348,3 +348,14 @@ def test_silent_host_with_many_instances_does_not_displace_a_closed_port(log, mo
     log(c.MarkHost("e2", True, log.store.revision))
 
     assert history(log.store) == ["a suspect port", "e suspect host", "f suspect host"]
+
+
+def test_events_keep_the_name_of_a_container_through_a_snapshot(log):
+    log(register(meta=(("container.name", "shop-web-1"),)))
+    mark(log)
+
+    loaded = Store.load(log.store.snapshot().chunks())
+
+    container = ("shop-web-1", WEB.addresses[0])
+    assert loaded.events()[-1].container == container
+    assert loaded.mark_events()[-1].container == container

@@ -183,6 +183,16 @@ async def test_suspect_counts_as_failed_once_its_mark_has_outlasted_a_reload(cli
     assert await series(client, "service_state") == {"default mail degraded": 1}
 
 
+@pytest.mark.parametrize("search", ["suspect", "status:suspect", "closed"])
+async def test_search_finds_a_suspect(client, registry, mail, search):
+    path = f"instances?overview=instances&search={search}"
+    assert (await get(client, path))["instances"] == []
+
+    close_port(registry)
+
+    assert len((await get(client, path))["instances"]) == 1
+
+
 async def test_overview_shows_a_suspect_as_critical_after_a_reload(client, registry, mail, pass_reload):
     close_port(registry)
     assert (await get(client, "instances?overview=instances"))["totals"]["warning"] == 1

@@ -14,8 +14,9 @@ from discovery.api.request.listing import Listing
 from discovery.api.request.listing_cache import ListingCache, SharedListing, keep
 from discovery.api.request.search import Search
 from discovery.command import PutToken
-from discovery.model import Change, Event
+from discovery.model import Change, Event, Instance, InstanceRecord
 from discovery.security import tokens
+from discovery.traffic import holds
 from harness.api.server import serving
 
 
@@ -82,6 +83,28 @@ async def test_evicted_listing_leaves_no_timer():
 
     keep(cache, "new", SharedListing())
     assert timer.cancelled()
+
+
+async def test_failed_container_keeps_its_name_and_address(client):
+    meta = {"container.name": "shop-web-1", "container.cluster_address": "10.210.3.2"}
+    await add(client, "shop/web/3f2a", address="172.17.0.2", meta=meta)
+    await client.request("DELETE", f"{path_of('shop/web/3f2a')}?reason=container_died")
+    await crash(client, "shop/web/process")
+
+    for search in ("shop-web-1", "10.210.3.2"):
+        assert ids(await read(client, search=search)) == ["3f2a"], search
+    events = (await client.request("GET", "/api/v1/events?namespace=shop")).json["events"]
+    container = {"name": "shop-web-1", "address": "10.210.3.2"}
+    assert [event.get("container") for event in events] == [container, container, None, None]
+
+
+def test_search_finds_inactive_copies():
+    spec = Instance("shop", "db", "a", ("10.0.0.1",))
+    inactive = holds.served(spec, holds.Intent(), is_inactive=True)
+
+    for search in map(Search.parse, ("inactive", "status:inactive")):
+        assert search.matches(InstanceRecord(inactive, 0, 1, 1, 1))
+        assert not search.matches(InstanceRecord(spec, 0, 1, 1, 1))
 
 
 async def test_search_finds_each_field(client):
