@@ -40,6 +40,7 @@ export function whyNotReady({ status, own_status: own = status, checks, node, mi
 /** Describe in one line the mark or the worst check of an instance, or return "" if it has no problem. */
 export function problemOf(instance) {
   if (instance.suspect && instance.status === "ready") return MARKS[instance.suspect];
+  if (instance.inactive) return "another host is active";
   const [worst, ...others] = bySeverity(instance.results?.checks ?? []).filter((check) => check.status === "critical" || check.status === "warning");
   if (!worst) return whyNotReady(instance);
   const output = (worst.output || worst.notes || worst.status).trim().split("\n")[0];

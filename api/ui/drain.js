@@ -2,6 +2,7 @@
 
 import { whoami } from "./access.js";
 import { ApiError, fetchAll, fetchJson } from "./api.js";
+import { callerNotes } from "./calls.js";
 import { openChange } from "./change.js";
 import { changeHold, effectOfEnding, effectOfLeaving, fetchEffect } from "./holds.js";
 import { serviceKeyOf } from "./registry.js";
@@ -62,7 +63,7 @@ async function loadPlan(host, action) {
   return { targets, left, services };
 }
 
-async function previewPlan(action, { targets, left, services }) {
+async function previewPlan(action, { targets, left, services }, notesOn) {
   const readsAll = (await whoami()).everywhere.includes("read");
   const kind = action.isMaintenance ? "host_maintenance" : "host_drain";
   const none = action.isMaintenance ? "No instance changes now." : `There is no instance to ${action.label.toLowerCase()}.`;
@@ -70,6 +71,7 @@ async function previewPlan(action, { targets, left, services }) {
     ...(isStart(action) ? effectOfLeaving(services) : effectOfEnding(kind, targets, services)),
     notes: [
       !targets.length && none,
+      ...await notesOn(services),
       left.length && `Not changed: ${left.join(", ")}.`,
       !readsAll && `Instances that your token may not read are ${action.isMaintenance ? "not listed" : "neither listed nor changed"}.`,
     ].filter(Boolean),
@@ -104,12 +106,13 @@ async function applyDrain(host, action, plan, isCanceled) {
 /** Open the dialog of an action. */
 export function changeHost(host, action) {
   const apply = action.isMaintenance ? applyMaintenance : applyDrain;
+  const notesOn = isStart(action) ? callerNotes() : () => [];
   openChange({
     title: `${action.label}${action.isMaintenance ? " of" : ""} ${printable(host.name)}?`,
     label: action.label,
     help: action.help,
     load: () => loadPlan(host, action),
-    preview: (plan) => previewPlan(action, plan),
+    preview: (plan) => previewPlan(action, plan, notesOn),
     versionOf: ({ targets }) => targets.map((each) => [each.created_revision, each.lease?.id]),
     save: (plan, _, isCanceled) => apply(host, action, plan, isCanceled),
   });

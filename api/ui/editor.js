@@ -207,6 +207,11 @@ export class KeyEditor {
 
 function refusalOf(key, bytes) {
   if (values.isInternal(key)) return "Keys under consul/ belong to the daemon. Use another prefix, or the Consul API.";
+  if (!pathOf(key)) return "The name must not have “.” or “..” between its slashes.";
+  const isConsul = key.startsWith(values.CONSUL_KV);
+  const size = new TextEncoder().encode(isConsul ? key.slice(values.CONSUL_KV.length) : key).length;
+  const sizeMax = isConsul ? values.CONSUL_KEY_BYTES_MAX - values.CONSUL_KV.length : values.KEY_BYTES_MAX;
+  if (size > sizeMax) return `The name has ${count(size)} bytes. The limit is ${count(sizeMax)}.`;
   if (bytes.length <= values.VALUE_BYTES_MAX) return "";
   return `The value has ${count(bytes.length)} bytes. The limit is ${count(values.VALUE_BYTES_MAX)}.`;
 }

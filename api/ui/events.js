@@ -129,7 +129,7 @@ function fill(line, events, now, services) {
   line.classList.toggle("failure", isFailure(event));
   when.dateTime = event.time;
   setText(when, clock(time, now));
-  setText(what.firstChild, events.length > 1 ? many(events.length, "instance") : printable(event.id));
+  setText(what.firstChild, events.length > 1 ? many(events.length, "instance") : printable(event.container?.name ?? event.id));
   setText(what.lastChild, labelOf(event));
   const implied = events.length === 1 && event.id.startsWith(event.service); // the ID web-0 already names the service web
   const title = services.get(`${event.namespace}/${event.service}`)?.title ?? event.service;

@@ -53,6 +53,7 @@ function obstaclesOf(instance, ended) {
   const keepsOwn = Object.values(RELEASED_STATUS).includes(own) && (own !== RELEASED_STATUS[ended] || instance.status_reported);
   return LIST.format([
     ...remaining.map((kind) => `its ${holdNameOf(kind, instance)} remains`),
+    instance.inactive && "its service has another active host",
     keepsOwn && `its own status is ${own}`,
     whyNotReady(instance),
   ].filter(Boolean));

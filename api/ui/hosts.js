@@ -64,7 +64,7 @@ function factsOf(agent) {
   return [
     ...(agent.conditions ?? []).flatMap(({ kind, what, remedy }) =>
       [[kind === "problem" ? "Problem" : "Advice", [`${agent.name} ${what}`]], ["Remedy", [remedy]]]),
-    ["Address", [agent.address]],
+    ["Address", agent.address ? [agent.address] : []],
     ["Locality", agent.locality ? [agent.locality] : []],
     ["URL", agent.url ? [agent.url] : []],
     ["Version", agent.version ? [agent.version] : []],
@@ -120,11 +120,14 @@ export class Hosts {
     let hosts;
     try {
       hosts = await fetchHosts();
-      await countInstances(hosts, this.#namespace());
       const holds = await fetchHolds();
       drawHolds(holds, (name) => changeHost({ name }, END_MAINTENANCE));
       const held = new Set(holds.hosts.map(({ name }) => name));
       for (const host of hosts) host.in_maintenance ||= held.has(host.name.toLowerCase()); // the catalog does not say
+      // A host can be in maintenance although only its instances name it. They link to its row.
+      const unlisted = held.difference(new Set(hosts.map(({ name }) => name.toLowerCase())));
+      hosts.push(...[...unlisted].map((name) => ({ name, address: "", meta: {}, role: CATALOG, in_maintenance: true })));
+      await countInstances(hosts, this.#namespace());
     } catch (error) {
       return this.table.fail(error);
     }
@@ -150,7 +153,7 @@ export class Hosts {
   }
 
   fill(name) {
-    const host = this.table.find(name);
+    const host = this.table.find(name) ?? this.table.find(name.toLowerCase());
     if (!host) return undefined;
     this.#instances = null;
     this.#draw(host);

@@ -2,12 +2,13 @@
 
 import { guard } from "./access.js";
 import { fetchJson, now, pathOf } from "./api.js";
+import { callerNotes } from "./calls.js";
 import { openChange } from "./change.js";
 import { drawChecks, MARKS, whyNotReady } from "./checks.js";
 import { $, button, drawFacts, link, redraw } from "./controls.js";
 import { labelOf, reasonOf } from "./events.js";
 import { changeHold, effectOfLeaving, endHold, hasHold, holdNameOf, loadInstance, readinessOf } from "./holds.js";
-import { remaining, titleOf } from "./list.js";
+import { nameOf, remaining, titleOf } from "./list.js";
 import { queryOf, stateOf } from "./registry.js";
 import { hashOf, openDialog } from "./route.js";
 import { outcomeOf } from "./selection.js";
@@ -33,11 +34,17 @@ function changeInstance(item, change) {
   });
 }
 
+/** Return the preview of a change that takes an instance out of DNS. */
+function leaving({ namespace, service }) {
+  const notesOn = callerNotes({ namespace, service });
+  return async ({ instance, services }) => ({ ...effectOfLeaving(services), notes: [describe(instance), ...await notesOn(services)] });
+}
+
 function drain(item) {
   changeInstance(item, {
     label: "Drain",
     help: "The instance is removed from DNS immediately. It stays registered, and open connections are not affected.",
-    preview: ({ instance, services }) => ({ ...effectOfLeaving(services), notes: [describe(instance)] }),
+    preview: leaving(item),
     async save({ instance }) {
       await changeHold(instance, "drain", "PUT");
       return `${printable(titleOf(item))} is draining and no longer in DNS.`;
@@ -63,7 +70,7 @@ function deregister(item) {
     label: "Deregister",
     danger: true,
     help: "The instance is removed from the registry and DNS immediately, and its drains end. If its process is still running, it will register again; drain it instead, or stop it first.",
-    preview: ({ instance, services }) => ({ ...effectOfLeaving(services), notes: [describe(instance)] }),
+    preview: leaving(item),
     async save({ instance }) {
       const condition = instance.lease ? `lease=${instance.lease.id}` : `if_revision=${instance.revision}`;
       await fetchJson(`${pathOf(instance)}?${condition}`, { method: "DELETE" });
@@ -127,7 +134,9 @@ export class InstanceDialog {
     const query = queryOf(name);
     if (!this.#dialog.open || !query.id) return;
     const { events } = await fetchJson(`api/v1/events?${new URLSearchParams({ ...query, limit: EVENTS, marks: true })}`);
-    if (name === this.#name) this.#events = events.reverse();
+    if (name !== this.#name) return;
+    this.#events = events.reverse();
+    if (!this.#item.addresses) this.#item.container = events[0]?.container; // it was gone before the dialog opened
   }
 
   /** Redraw after a change. */
@@ -161,7 +170,7 @@ export class InstanceDialog {
 }
 
 function headlineOf(item) {
-  const state = { critical: item.has_failed ? "critical, suspect" : "critical, not ready", warning: item.suspect ? "ready, but suspect" : "ready with a warning" }[stateOf(item)] ?? item.status;
+  const state = { critical: item.has_failed ? "critical, suspect" : "critical, not ready", warning: item.suspect ? "ready, but suspect" : "ready with a warning" }[stateOf(item)] ?? nameOf(item);
   const seconds = remaining(item);
   if (!item.lease) return `${state}, no expiry`;
   const left = seconds === null ? "" : `; ${span(Math.ceil(seconds))} left`;
@@ -174,12 +183,12 @@ function checkOf({ type, target, address = target, port, path, service, alias, i
 }
 
 function factsOf(item, service) {
-  if (!item.addresses) return [];
+  if (!item.addresses) return item.container ? [["Instance ID", [item.id]], ["Address", [item.container.address]]] : [];
   const outcome = service && outcomeOf(service, item).text;
   const { "container.name": container, "container.cluster_address": clusterAddress, ...meta } = item.meta;
   const port = (each) => `${each.port}/${each.protocol}${each.name ? ` ${each.name}` : ""}`;
   const network = (place) => (item.networks?.[place] ? ` on ${item.networks[place]}` : "");
-  const holdOf = (kind) => (kind === "host_maintenance" ? link("host maintenance", hashOf("/hosts", { open: item.host })) : holdNameOf(kind, item));
+  const holdOf = (kind) => (kind === "host_maintenance" ? link("host maintenance", hashOf("/hosts", { open: item.host || item.node })) : holdNameOf(kind, item));
   const { consul } = item;
   return [
     ["Origin", isMirrored(item) ? [`It is ${originOf(item)}, and can be changed only at its source.`] : []],

@@ -43,11 +43,13 @@ export function fill(target, row) {
 export function nameOf(instance) {
   const state = stateOf(instance);
   if (instance.status === "ready" && instance.suspect) return "suspect";
+  if (instance.inactive) return "inactive";
   return state === "drained" ? instance.status : state;
 }
 
 /** Return the name that its users know: that of a container, or a Consul ID for which the registry has derived another one. */
-export function titleOf({ id, consul, host, meta = {} }) {
+export function titleOf({ id, consul, host, meta = {}, container }) {
+  if (container) return container.name; // of an event
   if (meta["container.name"]) return [meta["container.name"], host ?? meta["container.host"]].filter(Boolean).join(" · ");
   return consul && consul.id !== id ? `${consul.id} · ${consul.node}` : id;
 }
@@ -120,8 +122,10 @@ function fillLease(target, instance) {
 }
 
 function fillDead(target, event) {
-  const [name, , status, , , , about] = target.children;
-  setText(name, printable(event.id));
+  const [name, address, status, , , , about] = target.children;
+  setText(name, printable(titleOf(event)));
+  name.title = printable(event.id);
+  setText(address, printable(event.container?.address ?? ""));
   setText(status, event.kind === "check_failed" ? "failed" : labelOf(event));
   const age = `${span((now() - Date.parse(event.time)) / 1000)} ago`;
   setText(about, [age, printable(reasonOf(event))].filter(Boolean).join(": "));

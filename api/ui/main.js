@@ -5,17 +5,21 @@
 import { recheckAccess } from "./access.js";
 import { ApiError, fetchAll, fetchJson, now, serialized } from "./api.js";
 import { Audit } from "./audit.js";
+import { drawCallers, fetchCalls } from "./calls.js";
 import { loadResults } from "./checks.js";
 import { Cluster } from "./cluster.js";
 import { $, askForToken, drawSignIn, listenToDialogs, showToast } from "./controls.js";
 import { InstanceDialog, openInstance } from "./instance.js";
 import { Events, members } from "./events.js";
+import { keepFocus } from "./focus.js";
 import { Watch } from "./watch.js";
 import { Hosts } from "./hosts.js";
 import { Keys } from "./keys.js";
 import * as list from "./list.js";
+import { CallMap } from "./map.js";
 import { fetchAbsent } from "./mesh.js";
 import { Pager } from "./pager.js";
+import { fetchProjects, Projects } from "./projects.js";
 import { fetchScreen, isServiceKey, queryOf, Registry, serviceKeyOf } from "./registry.js";
 import { go, hashOf, listenToRoute, pageOf, route, syncDialog } from "./route.js";
 import { Rows } from "./rows.js";
@@ -55,7 +59,10 @@ const cluster = new Cluster($("cluster"));
 const events = new Events($("events").querySelector("ol"));
 const serviceOf = (item) => registry.services.get(serviceKeyOf(item));
 const dialog = new InstanceDialog(serviceOf);
-const pages = { hosts: new Hosts(() => scope.namespace, cluster), keys: new Keys(), sessions: new Sessions(), tokens: new Tokens(), audit: new Audit() };
+const pages = {
+  map: new CallMap(), projects: new Projects(), hosts: new Hosts(() => scope.namespace, cluster),
+  keys: new Keys(), sessions: new Sessions(), tokens: new Tokens(), audit: new Audit(),
+};
 
 const table = new Rows($("table").querySelector(".scroll"), $("table").querySelector(".space"), {
   make: list.make,
@@ -95,7 +102,7 @@ function newWatch() {
         events.reset(); // a restore may have replaced the revisions
         loadOutages();
       }
-      if (live && link.unreachable) loadCluster();
+      if (live ? link.unreachable : !(error instanceof ApiError)) loadCluster(); // it tells whether the node responds
       if (error instanceof ApiError && error.status === 403 && !scope.service) narrow(error).catch(() => {});
       draw();
     },
@@ -165,6 +172,7 @@ const loadScreen = serialized(async () => {
     drawNow(); // the selection and the check results are loaded for the displayed rows
     syncDialogs();
     const service = current.services.get(wanted.selected);
+    if (current.surroundings.key !== wanted.selected) loadSurroundings();
     if (service) service.absentCallers = await fetchAbsent(service.settings?.allow_from ?? [], wanted.scope);
   } catch (error) {
     current.error = error;
@@ -190,6 +198,15 @@ const loadOutages = serialized(async () => {
 
 const followFailures = serialized(loadOutages, OUTAGES_PAUSE_MS);
 
+/** Refresh the callers and the hosts of the selected service. The watch reports neither. */
+const loadSurroundings = serialized(async () => {
+  const [current, key] = [registry, view.selected];
+  if (!atServices() || !current.services.has(key)) return;
+  const [calls, projects] = await Promise.all([fetchCalls(queryOf(key)), fetchProjects().catch(() => undefined)]);
+  current.surroundings = { key, calls, projects };
+  draw();
+});
+
 const loadCluster = serialized(async () => {
   try {
     const current = await fetchJson("api/v1/cluster");
@@ -203,6 +220,7 @@ const loadCluster = serialized(async () => {
     if (link.live) {
       loadEvents();
       loadOutages();
+      loadSurroundings();
     }
     await loadSyncs();
     if (readsAll) namespaces = await fetchAll("api/v1/namespaces", "namespaces");
@@ -338,6 +356,7 @@ function drawNow() {
   services.drawActions(registry.services.get(view.selected));
   const rows = registry.rows.filter((row) => !view.selected || row.service.key === view.selected); // they may be of the last view
   drawPolicy(registry, view);
+  drawCallers(view.selected, registry.surroundingsOf(view.selected).calls);
   table.set(rows);
   $("table").style.setProperty("--id-chars", list.longestId(rows));
   index.set(services.rowsOf(registry));
@@ -348,7 +367,7 @@ function drawNow() {
   const state = status.stateOf(link, registry, cluster);
   const isSilent = link.unreachable || (state === "lost" && !(link.error instanceof ApiError));
   cluster.draw(isSilent);
-  if (link.unreachable) pages.hosts.forget();
+  if (link.unreachable) for (const page of Object.values(pages)) page.forget?.();
   status.drawSummary(state, registry, view, state === "lost" ? link.at : null);
   status.drawNotice(state, { error: link.error, registry, cluster });
   status.drawEmpty(registry.rows.length, registry);
@@ -398,6 +417,7 @@ function listen() {
 }
 
 listen();
+keepFocus();
 listenToRoute(navigated);
 drawSignIn();
 watch.start();

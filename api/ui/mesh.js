@@ -2,16 +2,12 @@
 
 import { fetchAll } from "./api.js";
 import { fetchCounts, queryOf } from "./registry.js";
-import { count, printable } from "./text.js";
+import { brief } from "./text.js";
 
 const NAMES_MAX = 5;
 const LINE_ENTRIES = 16;
 
 export const isWildcard = (entry) => entry.endsWith("/*");
-
-function brief({ names, count: total = names.length }) {
-  return printable(names.slice(0, NAMES_MAX).join(", "), 1000) + (total > NAMES_MAX ? ` and ${count(total - NAMES_MAX)} more` : "");
-}
 
 /** Return the entries that match no service. `scope` is the watched namespace or service; the others are unknown. */
 export async function fetchAbsent(callers, scope) {
@@ -33,9 +29,9 @@ export function meshOf(service, allowed = service?.settings?.allow_from ?? [], a
   const problems = [
     !meshed && "No instance has a mesh port, so sidecars cannot call it. Start its instances with discovery run --mesh.",
     meshed && !reachable && "No instance with a mesh port is ready.",
-    bare.count && `Anyone can call the instances without a mesh port: ${brief(bare)}.`,
-    mixed.count && `Anyone can call the plain ports beside the mesh ports of ${brief(mixed)}.`,
-    absent.length && `No service matches ${brief({ names: absent })}. Check the spelling.`,
+    bare.count && `Anyone can call the instances without a mesh port: ${brief(bare.names, NAMES_MAX, bare.count)}.`,
+    mixed.count && `Anyone can call the plain ports beside the mesh ports of ${brief(mixed.names, NAMES_MAX, mixed.count)}.`,
+    absent.length && `No service matches ${brief(absent)}. Check the spelling.`,
   ];
   return { callers, problems: problems.filter(Boolean) };
 }

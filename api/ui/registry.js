@@ -49,7 +49,7 @@ export async function fetchCounts(keys, query) {
 }
 
 /** `ready` includes the instances with a warning. `missing` are those that failed recently and have not come back. */
-function countsOf({ passing = 0, warning = 0, critical = 0, drained = 0, failed = 0 }) {
+export function countsOf({ passing = 0, warning = 0, critical = 0, drained = 0, failed = 0 }) {
   const ready = passing + warning;
   return { size: ready + critical + drained, ready, warning, critical, drained, missing: failed };
 }
@@ -143,6 +143,7 @@ export class Registry {
   rows = []; // each service of the table, followed by its instances
   downServices = [];
   downCount = 0; // may exceed those that are known by name
+  surroundings = {}; // the `calls` of the service `key`, and the `projects`
   #outages = { services: [], down: 0 };
 
   constructor() {
@@ -156,6 +157,10 @@ export class Registry {
   /** Whether only the nodes themselves are registered. */
   get hasOnlyNodes() {
     return this.synced && [...this.services.values()].every((service) => service.namespace === "system");
+  }
+
+  surroundingsOf(key) {
+    return this.surroundings.key === key ? this.surroundings : {};
   }
 
   /** Return whether the loaded rows are those of this view. */

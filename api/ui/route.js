@@ -1,6 +1,6 @@
 // The URL, which holds all that is displayed: `#PATH?NAME=VALUE&…`. User input changes the URL, and the pages follow it.
 
-const PAGES = ["hosts", "keys", "sessions", "tokens", "audit"]; // at /NAME; any other path is a service, or empty
+const PAGES = ["map", "projects", "hosts", "keys", "sessions", "tokens", "audit"]; // at /NAME; any other path is a service, or empty
 
 /** `query` has the search as `q`, and the filters, the start of the list and the open dialogs of the page. */
 export const route = { page: "", path: "", query: {} };

@@ -36,9 +36,13 @@ export class Rows {
 
   /** Display these rows. Each needs a unique `key`. */
   set(rows) {
+    const before = this.#places.get(this.#current) ?? 0;
     this.#rows = rows;
     this.#places = new Map(rows.map((row, place) => [row.key, place]));
-    if (!this.#places.has(this.#current)) this.#current = rows[0]?.key ?? "";
+    if (!this.#places.has(this.#current)) {
+      const hasFocus = this.#space.contains(document.activeElement); // it passes to the row that moves up
+      this.#current = rows[hasFocus ? Math.min(before, rows.length - 1) : 0]?.key ?? "";
+    }
     this.#draw(true);
   }
 

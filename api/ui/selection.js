@@ -3,6 +3,7 @@
 import { ApiError, batchesOf, fetchJson, servicePathOf } from "./api.js";
 import { $, drawFacts } from "./controls.js";
 import { meshOf } from "./mesh.js";
+import { hostFactsOf } from "./projects.js";
 import { sitesOf } from "./syncs.js";
 import { count, printable, setText } from "./text.js";
 
@@ -65,19 +66,21 @@ export function outcomeOf(service, instance) {
   return { state: "selected", label: tags ? `${share} · ${tags}` : share, text: `Selected${tags && ` for ${tags}`}, with ${share} of the traffic.` };
 }
 
-/** Display the policy, service address, aliases, callers and other sites of the selected service, if it has any, and the columns that go with a policy. */
+/** Display the hosts, policy, service address, aliases, callers and other sites of the selected service, if it has any, and the columns that go with a policy. */
 export function drawPolicy(registry, { selected }) {
   const service = registry.services.get(selected);
   const { callers, problems } = meshOf(service);
   const [rules, aliases, sites] = [rulesOf(service), service?.settings?.aliases ?? [], sitesOf(service)];
   const address = addressOf(service);
+  const hosts = hostFactsOf(selected, registry.surroundingsOf(selected).projects);
   $("table").classList.toggle("policy", rules.length > 0);
-  $("policy").hidden = !rules.length && !address.length && !aliases.length && !callers.length && !sites.length;
+  $("policy").hidden = !hosts.length && !rules.length && !address.length && !aliases.length && !callers.length && !sites.length;
   if ($("policy").hidden) return;
   const { position, steps = [], error } = (rules.length && service.selection) || {};
-  const subjects = [rules.length && "selection policy", address.length && "service address", aliases.length && "aliases", callers.length && "callers"].filter(Boolean);
+  const subjects = [hosts.length && "hosts", rules.length && "selection policy", address.length && "service address", aliases.length && "aliases", callers.length && "allowed callers"].filter(Boolean);
   setText($("policy-title"), (LIST.format(subjects) || "other sites").replace(/^./, (letter) => letter.toUpperCase()));
   drawFacts($("policy-facts"), [
+    ...hosts,
     ["Rules", rules.length ? [rules.join(" · ")] : []],
     ["Position", position ? [`${position.host || "this agent"}${position.locality ? ` in ${position.locality}` : ", which has no locality"}`] : []],
     ["Result", error ? [`Cannot read the selection: ${printable(error, 600)}`] : resultOf(service, position, steps)],

@@ -13,6 +13,7 @@ const FILTERS = {
   drained: { label: "Drained", counter: "drained", none: "No instance is drained: nothing" },
   failed: { label: "Failed", counter: "missing", none: "No instance failed in the last 15 minutes: nothing" },
 };
+const STATUSES = ["critical", "warning", "drained", "failed", "suspect", "inactive", "passing", "ready", "not_ready", "draining", "maintenance"];
 const STATE_LABELS = { refused: "access denied", lost: "disconnected", wait: "connecting", stale: "stale", live: "live" };
 
 const UNAVAILABLE = { refused: "A token is required to view this registry", lost: "The registry cannot be read" };
@@ -111,6 +112,9 @@ export function drawEmpty(rows, registry) {
   $("table").hidden = registry.synced && !rows;
   if ($("empty").hidden) return;
   if (first) return drawFirstSteps();
+  const isUnknown = (word) => word.startsWith("status:") && !STATUSES.some((status) => `status:${status}`.startsWith(word));
+  const unknown = view.find.split(/\s+/).find(isUnknown);
+  if (unknown) return setText($("empty"), `“${printable(unknown)}” is not a status. Use one of: ${STATUSES.join(", ")}.`);
   setText($("empty"), `${FILTERS[view.show].none} to show${view.find ? ` for “${printable(view.find)}”` : " here"}.`);
 }
 

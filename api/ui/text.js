@@ -32,6 +32,11 @@ export function setText(target, text) {
 export const count = (number) => number.toLocaleString("en");
 export const many = (number, singular, plural = `${singular}s`) => `${count(number)} ${number === 1 ? singular : plural}`;
 
+/** List the first names of `total`, and count the others. */
+export function brief(names, namesMax = 5, total = names.length) {
+  return printable(names.slice(0, namesMax).join(", "), 4000) + (total > namesMax ? ` and ${count(total - namesMax)} more` : "");
+}
+
 /** Format a duration: 8 s, 5 min, 3 h, 2 d. */
 export function span(seconds) {
   const rounded = Math.max(0, Math.round(seconds));

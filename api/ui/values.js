@@ -6,6 +6,8 @@
 import { count, printableLines } from "./text.js";
 
 export const VALUE_BYTES_MAX = 512 * 1024;
+export const KEY_BYTES_MAX = 512;
+export const CONSUL_KEY_BYTES_MAX = 4608; // as stored
 export const CONSUL = "consul/";
 export const CONSUL_KV = "consul/kv/";
 const PREVIEW_CHARS = 20_000;

@@ -514,6 +514,37 @@ def test_ui_and_command_line_show_a_closed_port(page: Any, node: Node) -> None:
     page.locator("#down", has_text="No ready instance in marked").wait_for()
 
 
+def test_failed_container_is_shown_and_found_by_its_name(page: Any, node: Node) -> None:
+    meta = {"container.name": "blog-db-1", "container.cluster_address": "10.210.7.2"}
+    node.register("died", "9c81d07f3a2b", "172.17.0.2", ttl=None, meta=meta)
+    node.request("DELETE", "namespaces/default/services/died/instances/9c81d07f3a2b?reason=container_died")
+    page.locator("#events .event", has_text="blog-db-1 died").wait_for()
+
+    page.locator("#find").fill("10.210.7.2")
+    row(page, "blog-db-1").get_by_text("10.210.7.2").click()
+
+    page.locator("#instance-name", has_text="blog-db-1").wait_for()
+
+
+def test_search_explains_an_unknown_status(page: Any) -> None:
+    page.locator("#find").fill("status:broken")
+
+    page.locator("#empty", has_text="“status:broken” is not a status").wait_for()
+
+
+def test_focus_moves_to_the_next_row_when_its_row_is_removed(page: Any, node: Node) -> None:
+    for id in ("first", "second", "third"):
+        node.register("focused", id, "10.0.0.7", ttl=None)
+    page.evaluate("location.hash = 'default/focused'")
+    page.locator("#instances[aria-busy=false]", has=page.locator("h2:text-is('focused')")).wait_for()
+    row(page, "first").focus()
+    page.keyboard.press("ArrowDown")
+
+    node.request("DELETE", "namespaces/default/services/focused/instances/second")
+
+    page.locator("#table .row:focus", has_text="third").wait_for()
+
+
 def test_container_is_shown_and_found_by_the_addresses_that_callers_see(page: Any, node: Node) -> None:
     for number, host in enumerate(("east", "west")):
         meta = {"container.name": "shop-web-1", "container.cluster_address": f"10.210.{number}.2"}

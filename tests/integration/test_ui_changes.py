@@ -292,17 +292,6 @@ def test_holds_are_listed_and_ended_on_the_page_of_hosts(page: Any, node: Host) 
 
 
 @pytest.mark.long
-def test_hosts_are_listed_by_a_node_that_knows_no_holds(page: Any, node: Host) -> None:
-    add_host(node, "before-holds", "10.1.0.77")
-    unknown_route = node.request("GET", "unknown").body
-    page.route("**/api/v1/holds", lambda route: route.fulfill(status=404, body=unknown_route))
-    page.expected_errors.append("status of 404")
-    sign_in(page, node.url, node.token, "/hosts")
-    page.locator("#hosts .host[data-key=before-holds]").wait_for()
-    assert page.locator("#holds").is_hidden()
-
-
-@pytest.mark.long
 def test_weight_of_a_consul_service_is_not_offered(page: Any, node: Host) -> None:
     node.request("PUT", "/v1/agent/service/register", {"Name": "owned", "ID": "consul"})
     sign_in(page, node.url, node.token, "default/owned?instance=default/owned/consul")

@@ -133,6 +133,31 @@ def test_preview_of_a_weight_is_the_result(page: Any, node: Host) -> None:
     assert outcomes[0]["percent"] == 45
 
 
+@pytest.mark.long
+def test_maintenance_of_a_host_is_linked_from_its_instance(page: Any, node: Host) -> None:
+    node.register("resting", "a", "10.0.6.1", host="h6", ttl=None)
+    assert node.request("PUT", "hosts/h6/maintenance").status < 300
+    open_instance(page, node, "resting", "a")
+
+    page.get_by_role("link", name="host maintenance").click()
+    click(page, "End maintenance…")
+    confirm(page, "End maintenance")
+
+    assert holds(node, "resting", "a") == []
+
+
+def test_focus_and_message_stay_in_the_drawer_after_a_confirmation(page: Any, node: Host) -> None:
+    node.register("small", "a", "10.0.7.1", ttl=None)
+    page.set_viewport_size({"width": 390, "height": 760})
+    open_instance(page, node, "small", "a")
+    click(page, "Drain…")
+    confirm(page, "Drain")
+
+    page.get_by_role("button", name="End drain…").wait_for()
+    assert page.locator("#instance-dialog :focus").count() == 1
+    page.locator("#toast", has_text="is draining").click(trial=True)  # fails if something covers it
+
+
 def test_commands_name_every_hold_that_remains(node: Host) -> None:
     node.register("many", "a", "10.0.4.1", host="h1", ttl=None)
     run_cli("drain", "many", "a")
@@ -172,3 +197,8 @@ def test_dead_nodes_are_not_shown_as_alive(page: Any, secured: SecuredCluster) -
     page.locator("#hosts .summary", has_text="1 of 3 agents alive").wait_for()
     assert "no contact" in page.locator(f"#hosts .host[data-key={first.id}]").inner_text()
     assert "in sync" not in page.locator("#hosts").inner_text()
+
+    leader.kill()
+    page.locator("#cluster .bad", has_text=f"{leader.id} not responding").wait_for()
+    assert page.locator("#cluster .good").count() == 0
+    page.locator("#hosts .summary", has_text="The state of the hosts is unknown").wait_for()

@@ -260,7 +260,10 @@ def test_rejected_key_keeps_the_text(page: Any, node: Node) -> None:
     page.locator("#key-field").fill("a/../b")
     page.locator("#key-text").fill("mine")
     click(page, "Save")
-    page.locator("#key-error", has_text=".. segment").wait_for()
+    page.locator("#key-error", has_text="The name must not have “.” or “..” between its slashes.").wait_for()
+    page.locator("#key-field").fill("k" * (limits.KEY_BYTES_MAX + 1))
+    click(page, "Save")
+    page.locator("#key-error", has_text=f"The name has 513 bytes. The limit is {limits.KEY_BYTES_MAX}.").wait_for()
     assert page.locator("#key-text").input_value() == "mine"
     page.locator("#key-field").fill("large")
     page.locator("#key-text").evaluate(
@@ -268,7 +271,6 @@ def test_rejected_key_keeps_the_text(page: Any, node: Node) -> None:
     )
     click(page, "Save")
     page.locator("#key-error", has_text=f"The limit is {limits.VALUE_BYTES_MAX:,}").wait_for()
-    forgive(page, 400)
 
 
 def test_edit_keeps_the_lease_and_reports_its_end(page: Any, node: Node) -> None:
@@ -471,12 +473,13 @@ def test_audit_trail_is_filtered_and_paged_through_an_edge(page: Any, node: Node
     click(page, "Next")
     wait_for_texts(names, "trail/001", "trail/000")
     for label, text in (("Who", "nobody"), ("Since", "2999-01-01T00:00"), ("Until", "2000-01-01T00:00")):
-        page.get_by_label(label).fill(text)
-        page.get_by_label(label).blur()
+        field = page.locator("#audit-filters").get_by_label(label)
+        field.fill(text)
+        field.blur()
         page.locator("#audit-summary", has_text="No record matches").wait_for()
         page.go_back()
         wait_for_texts(names, "trail/001", "trail/000")
-        assert page.get_by_label(label).input_value() == ""
+        assert field.input_value() == ""
     page.get_by_label("Kind").select_option("token")
     page.locator("#audit-summary", has_text="No record matches").wait_for()
 

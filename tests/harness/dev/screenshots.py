@@ -15,6 +15,7 @@ from typing import Any, Final
 from harness.cluster.nodes import Cluster, Node, running_cluster
 from harness.cluster.requirements import require_package, require_tool
 from harness.waiting import eventually
+from harness.web_ui import container_host, report_calls, tally
 
 SERVICES: Final = {"api": 5, "auth": 2, "checkout": 3, "mail": 2, "postgres": 2, "redis": 3, "search": 4, "web": 4}
 SILENT: Final = ("checkout", "checkout-1")
@@ -23,6 +24,12 @@ PICTURES: Final[dict[str, dict[str, Any]]] = {
     "ui-light": {"viewport": {"width": 1280, "height": 760}, "color_scheme": "light"},
     "ui-dark": {"viewport": {"width": 1280, "height": 760}, "color_scheme": "dark"},
     "ui-phone": {"viewport": {"width": 390, "height": 760}, "color_scheme": "light"},
+}
+
+MAP_SIZE: Final = {"width": 1280, "height": 780}
+MAP_SERVICES: Final = {
+    "blog": {"web": 2, "db": 1},
+    "shop": {"proxy": 2, "web": 3, "worker": 2, "api": 3, "db": 1, "cache": 1},
 }
 
 
@@ -68,32 +75,63 @@ class Scene:
         eventually(lambda: b"expired" in self._node.request("GET", "events?service=checkout").body, 30, "an expiry")
 
 
-def take_screenshots(url: str, folder: Path) -> None:
-    """Save all screenshots of the web UI at ``url``."""
-    chromium, pngquant = require_tool("chromium", "chromium"), require_tool("pngquant", "pngquant")
-    with require_package("playwright.sync_api").sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=chromium)
+def save(page: Any, file: Path) -> None:
+    """Save a screenshot with few colors."""
+    page.screenshot(path=file)
+    pngquant = require_tool("pngquant", "pngquant")
+    subprocess.run([pngquant, "--force", "--strip", "--speed", "1", "--output", file, "64", file], check=True)  # noqa: S603
+
+
+def picture_services(browser: Any, cluster: Cluster, folder: Path) -> None:
+    """Save the screenshots of the first page."""
+    with Scene(cluster) as scene:
+        scene.play()
         for name, settings in PICTURES.items():
             page = browser.new_context(**settings, reduced_motion="reduce").new_page()
-            page.goto(f"{url}/ui")
+            page.goto(f"{cluster.urls[0]}/ui")
             page.locator("#table .lease[data-state=good]").first.wait_for()
             page.locator("#table .service", has_text="Accounts_API").wait_for(state="attached")
             page.locator("#table .explained").wait_for(state="attached")
-            file = folder / f"{name}.png"
-            page.screenshot(path=file)
-            subprocess.run([pngquant, "--force", "--strip", "--speed", "1", "--output", file, "64", file], check=True)  # noqa: S603
-        browser.close()
+            save(page, folder / f"{name}.png")
+            page.close()
+
+
+def picture_map(browser: Any, cluster: Cluster, folder: Path) -> None:
+    """Save the screenshot of the map, with sample counts. One project calls another's private database."""
+    node = cluster.nodes[0]
+    for project, sizes in MAP_SERVICES.items():
+        for service, size in sizes.items():
+            for number in range(size):
+                status = "not_ready" if service == "cache" else "ready"
+                node.register(service, f"{service}-{number}", f"10.0.1.{number + 1}", project, ttl=None, status=status)
+    tallies = [
+        tally("shop/proxy", "shop/web", 48_210),
+        tally("shop/proxy", "shop/api", 9_344),
+        tally("shop/web", "shop/api", 31_872),
+        tally("shop/worker", "shop/api", 1_260),
+        tally("shop/api", "shop/db", 412, port=5432),
+        tally("shop/api", "shop/cache", 96, port=6379),
+        tally("blog/web", "blog/db", 75, port=5432),
+        tally("blog/web", "shop/db", 1_900, port=5432, private=1_900),
+    ]
+    with container_host(node, "web-1"):
+        report_calls(node, "web-1", tallies)
+        page = browser.new_context(viewport=MAP_SIZE, color_scheme="light").new_page()
+        page.goto(f"{node.url}/ui#/map")
+        page.locator("#map .badge").wait_for()
+        page.locator("#summary", has_text="1 critical").wait_for()
+        save(page, folder / "ui-map.png")
+        page.close()
 
 
 def main() -> None:
     """Save the screenshots in the folder given as the first argument."""
-    with (
-        tempfile.TemporaryDirectory() as folder,
-        running_cluster(Path(folder), workers=2) as cluster,
-        Scene(cluster) as scene,
-    ):
-        scene.play()
-        take_screenshots(cluster.urls[0], Path(sys.argv[1]))
+    with require_package("playwright.sync_api").sync_playwright() as playwright:
+        browser = playwright.chromium.launch(executable_path=require_tool("chromium", "chromium"))
+        for take_pictures in (picture_services, picture_map):
+            with tempfile.TemporaryDirectory() as folder, running_cluster(Path(folder), workers=2) as cluster:
+                take_pictures(browser, cluster, Path(sys.argv[1]))
+        browser.close()
 
 
 if __name__ == "__main__":
