@@ -72,7 +72,7 @@ def hosts(tmp_path_factory):
         worker.write("/root/proxy/prometheus.yml", prometheus)
         worker.output("cd /root/proxy; docker compose up -d")
         yield n1, n2, worker
-        print(worker.output("cd /root/proxy; docker compose logs --tail 30"))
+        print(worker.output("cd /root/proxy; docker compose logs --tail 5"))
 
 
 def server(labels):
@@ -184,6 +184,20 @@ def test_routes_outlast_a_restart_of_each_daemon(hosts):
         assert set(worker.output("cat /tmp/responses").splitlines()) == {"web.news@n2"}
 
 
+def test_project_uses_a_middleware_of_the_proxy_and_has_no_route_without_it(hosts):
+    n1, _, worker = hosts
+    with project("docs", {"web": server(routed("docs", middlewares="shared@docker"))}) as docs:
+        docs.up(n1)
+        cluster_addresses(n1, "web", "docs")
+        worker.output("sleep 6")
+        assert responses(worker, "docs") == {NO_ROUTE}
+
+        labels = {"traefik.enable": "true", "traefik.http.middlewares.shared.replacepath.path": "/metrics"}
+        worker.write("/root/proxy/compose.override.yaml", json.dumps({"services": {"traefik": {"labels": labels}}}))
+        worker.output("cd /root/proxy; docker compose up -d")
+        wait_for_route(worker, "docs", "served 1")
+
+
 def test_password_hash_reaches_only_traefik(hosts):
     n1, _, worker = hosts
     users = {"traefik.http.middlewares.auth.basicauth.users": f"ann:{{SHA}}{HASH}"}
@@ -209,7 +223,7 @@ def test_password_hash_reaches_only_traefik(hosts):
         operator = n1.output("discovery tokens create auditor --allow operate")
         for path in ("instances", "events", "audit", "sd/prometheus", "feed", "snapshot"):
             body = read(n1, f"/api/v1/{path}", operator)
-            body = gzip.decompress(body) if path in ("feed", "snapshot") else body
+            body = gzip.decompress(body) if path == "feed" else body
             assert b"admin" in body, path
             assert HASH.encode() not in body
         for host in hosts:
