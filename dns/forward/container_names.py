@@ -7,7 +7,7 @@ depend on the client.
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Final
 
 from msgspec.structs import replace
@@ -34,6 +34,9 @@ class ContainerNameHandler:
         zone: returns the worker's zone, or ``None`` before the first sync.
         target: returns the outside name to which a response leads, as that of an external service does, or ``None``.
         forward: completes such a response.
+
+    Attributes:
+        search_domains: those of the host, which its containers have too.
     """
 
     def __init__(
@@ -49,6 +52,7 @@ class ContainerNameHandler:
         self._clock = clock
         self._target = target
         self._forward = forward
+        self.search_domains: Collection[Labels] = ()
         self._hosts_version = 0
         self._newcomers = project_names.Newcomers()
         responder.lacks_rules = lambda hosts, client: self._newcomers.lacks_rules(hosts, client, clock())
@@ -73,6 +77,8 @@ class ContainerNameHandler:
     def may_be_of_project(self, labels: Labels) -> bool:
         """Return whether the meaning of a name depends on the client's project."""
         zone = self._zone()
+        if labels[1:] in self.search_domains:
+            labels = labels[:1]
         return zone is not None and project_names.may_be_of_project(zone.hosts, labels)
 
     def answer_project_name(self, query: Query, packet: bytes, host: str, send: Send) -> bytes | None:
@@ -83,6 +89,9 @@ class ContainerNameHandler:
         if self._newcomers.must_wait(zone.hosts, query.labels, host, self._clock()) and self._responder.may_wait:
             return self._hold(query, packet, host, send)
         meaning = project_names.meaning(zone, query.labels, query.rtype, host)
+        is_searched = query.labels[1:] in self.search_domains
+        if meaning is None and is_searched and project_names.is_withheld(zone, query.labels[0], host):
+            meaning = project_names.Meaning()
         if meaning is None:
             return None
         if meaning.is_early:

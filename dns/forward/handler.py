@@ -20,6 +20,7 @@ from collections.abc import Callable, Container, Sequence
 from pathlib import Path
 from typing import Final
 
+from discovery import limits
 from discovery.config.upstreams import (
     InvalidTarget,
     is_cname_only,
@@ -53,7 +54,8 @@ from discovery.dns.zone.origin import Origin
 from discovery.dns.zone.zone import Zone
 from discovery.feed import frames
 from discovery.naming import private_names
-from discovery.system import file_changes
+from discovery.syntax.resolv_conf import parse as parse_resolv_conf
+from discovery.system import file_changes, user_files
 
 logger: Final = logging.getLogger(__name__)
 
@@ -97,6 +99,7 @@ class ForwardHandler:
         self._chains: deque[tuple[tuple[Labels, int], Response]] = deque(maxlen=SLOTS)  # of the current batch
         self._files = list(filter(None, map(resolv_conf, settings.forward)))
         self._file_versions = file_changes.versions(self._files)
+        self._names.search_domains = _search_domains(self._files)
         pools = _with_site_pool(_build_pools(settings.forward, listen, ()))
         self._routes = Routes(pools, cname_only=is_cname_only(settings.forward))
         self._policy = ForwardPolicy(
@@ -283,6 +286,7 @@ class ForwardHandler:
         files = file_changes.versions(self._files)
         if files != self._file_versions:
             self._file_versions = files
+            self._names.search_domains = _search_domains(self._files)
             pools = _build_pools(entries, self._listen, self.forwarder.upstreams)
             nonempty = {zone: pool for zone, pool in pools.items() if pool.upstreams}
             self.forwarder.set_pools(_with_site_pool(self.forwarder.pools | nonempty))
@@ -381,6 +385,15 @@ def _build_pools(
             upstream = by_address.setdefault(address, Upstream(*address))
             zones.setdefault(name.from_text(target.zone), {})[upstream] = None
     return {zone: Pool(list(upstreams)) for zone, upstreams in zones.items()}
+
+
+def _search_domains(files: Sequence[str]) -> set[Labels]:
+    domains: set[Labels] = set()
+    for file in files:
+        with contextlib.suppress(user_files.InvalidFile, name.BadName):  # building the pools reports a missing file
+            text = user_files.read_text(file, max_bytes=limits.RESOLV_CONF_BYTES_MAX, errors="replace")
+            domains.update(map(name.from_text, parse_resolv_conf(text, {}).search))
+    return domains - {()}
 
 
 def _with_site_pool(pools: dict[Labels, Pool]) -> dict[Labels, Pool]:

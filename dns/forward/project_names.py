@@ -91,6 +91,28 @@ def meaning(zone: Zone, labels: Labels, rtype: int, client: str) -> Meaning | No
     return Meaning() if is_ambiguous else qualified()
 
 
+def is_withheld(zone: Zone, name: bytes, client: str) -> bool:
+    """Return whether a client may mean another host's container by a bare name, but gets no address for now.
+
+    Its resolver then tries the host's search domains, where an unrelated machine may have that name.
+    """
+    hosts = zone.hosts
+    host = hosts.of_caller(client)
+    if host is None or not host.network.has_private_projects:
+        return False
+    names = hosts.container_names(host.network.environment)
+    group = _group_of(hosts, host, client)
+    if group is None or (host is hosts.own and not host.caller_projects):
+        return name in names.bare
+    own = group.project.encode()
+    services = names.by_project.get(own, {}).get(name, ())
+    if _is_apart(host, own) or _has_container(host, group.project, name.decode("latin-1")):
+        return False  # the engine decides, as it does without discovery
+    project = ProjectContainers(zone, names, own, host, is_member=True)
+    found = [project.named(service, name) for service in services if names.is_on_network_of(group, service)]
+    return bool(found) and not project.addresses(found)
+
+
 def _is_bare(labels: Labels) -> bool:
     """Return whether a name lacks a namespace."""
     is_single_label = len(labels) == 1 and labels != policy.LOCALHOST

@@ -29,8 +29,8 @@ _DNS_PORT: Final = 53
 _LAN_DRIVERS: Final = ("macvlan", "ipvlan")  # the kernel passes no packet between these and their parent interface
 _DOCKER_UPSTREAMS: Final = re.compile(r"(?m)^# ExtServers: \[(.*)\]$")  # since Docker 26
 _APPLY: Final = (
-    "unless that is intended, run `discovery setup-engine` on that host, and create them again without other DNS "
-    "settings (docs/guides/containers.md)"
+    "unless that is intended, run `discovery setup-engine` on that host if you have not, and create them again "
+    "without `dns:`, `dns_search:` or --dns (docs/guides/containers.md)"
 )
 _TEXTS: Final[dict[Flaw, tuple[str, str]]] = {
     "servers": ("do not use its name server, so they may not resolve services", _APPLY),

@@ -256,29 +256,25 @@ table ip discovery_overlay {
     }
 }
 
-# This one keeps its counts when the rules are replaced.
-add table ip discovery_calls
-flush table ip discovery_calls
+# This one keeps its counts when the rules are replaced. nftables 0.9.8 crashes if a whole table is flushed first.
 table ip discovery_calls {
     counter called {}
     set calls { type ipv4_addr . ipv4_addr . inet_proto . inet_service; flags dynamic; size $calls_max; }
-
     # These come before any translation, after which no other NAT chain runs.
-    chain count_forwarded {
-        type nat hook prerouting priority -130
-        ip daddr $range meta iifkind "bridge" goto count_call
-    }
-    chain count_own {
-        type nat hook output priority -130
-        ip daddr $range goto count_call
-    }
-    chain count_call {
-        tcp dport $port return
-        tcp flags & (syn | ack) != syn return
-        meta l4proto != $tcp_udp return
-        counter name "called" add @calls { ip saddr . ip daddr . meta l4proto . th dport counter }
-    }
+    chain count_forwarded { type nat hook prerouting priority -130; }
+    chain count_own { type nat hook output priority -130; }
+    chain count_call {}
 }
+flush chain ip discovery_calls count_forwarded
+flush chain ip discovery_calls count_own
+flush chain ip discovery_calls count_call
+add rule ip discovery_calls count_forwarded ip daddr $range meta iifkind "bridge" goto count_call
+add rule ip discovery_calls count_own ip daddr $range goto count_call
+add rule ip discovery_calls count_call tcp dport $port return
+add rule ip discovery_calls count_call tcp flags & (syn | ack) != syn return
+add rule ip discovery_calls count_call meta l4proto != $tcp_udp return
+add rule ip discovery_calls count_call counter name "called" \
+    add @calls { ip saddr . ip daddr . meta l4proto . th dport counter }
 
 table ip6 discovery_overlay {
     chain guard {

@@ -167,7 +167,7 @@ class Refusals:
         """Note new calls."""
         private = None if callee is None else projects.from_meta(callee.meta)
         if private is not None and "private" in tally.reasons:
-            key = tally.caller.project or EVERY, private
+            key = tally.caller.project, private
             count, _ = self._counts.get(key, (0, 0))
             self._counts[key] = count + tally.reasons["private"], now_s
 
@@ -176,14 +176,15 @@ class Refusals:
         self._counts = {
             (caller, private): (count, last_s)
             for (caller, private), (count, last_s) in self._counts.items()
-            if now_s - last_s < ADVICE_S and not private.is_open_to(caller, openings)
+            if now_s - last_s < ADVICE_S and not private.is_open_to(caller or EVERY, openings)
         }
         frequent = (key for key, (count, _) in self._counts.items() if count >= ADVICE_REFUSALS_MIN)
         pairs = sorted({(caller, f"{private.service}.{private.group.project}") for caller, private in frequent})
         for caller, target in pairs[:ADVICES_MAX]:
-            who = "a caller outside the projects" if caller == EVERY else f"the project {caller}"
+            who = f"the project {caller}" if caller else "a caller outside the projects"
             command = shlex.join(["discovery", "overlay", "open", target, "--to", caller])
-            remedy = f"if it should get in, run `{command}` on a node; `discovery calls` lists the refusals"
-            yield Condition(
-                "refused_calls", f"has {who} that the private service {target} keeps refusing", remedy, "advice"
-            )
+            # Only '*' would open the service to a caller without a project, and so to everybody.
+            way_in = f"run `{command}` on a node" if caller else "give the service the label discovery.port"
+            what = f"runs {who}, whose calls to the private service {target} keep being refused"
+            remedy = f"if it should get in, {way_in}; `discovery calls {target}` lists the refusals"
+            yield Condition("refused_calls", what, remedy, "advice")

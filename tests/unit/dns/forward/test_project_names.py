@@ -6,6 +6,7 @@ import dnslib
 import pytest
 from msgspec.structs import replace
 
+from discovery.dns.forward import handler
 from discovery.dns.forward.project_names import WAIT_AGAIN_S, WAIT_S_MAX
 from discovery.traffic import reach
 from discovery.traffic.container_names import NO_PROJECT, UNKNOWN_PROJECT
@@ -274,6 +275,22 @@ def test_source_in_the_tunnel_that_no_host_lists_gets_no_bare_name(overlay):
     overlay.responder.may_postpone = False
 
     assert overlay.ask("db.dns.discovery", "10.210.9.7") == "SERVFAIL"
+
+
+def test_search_domain_does_not_replace_a_service_that_is_down_or_a_caller_that_is_unknown(overlay, tmp_path):
+    (tmp_path / "resolv.conf").write_text("search example.net\nnameserver 192.0.2.53\n")
+    overlay.handler._names.search_domains = handler._search_domains([str(tmp_path / "resolv.conf")])
+    put_other(overlay, of_shop("db"))
+    for _ in range(3):
+        assert overlay.ask("db.example.net", SHOP) == "192.0.2.4"  # only a caller that means this name asks for it
+
+    overlay.zone.drop_instance("shop", "db", "a")
+    assert overlay.ask("db.example.net", SHOP) == "NXDOMAIN"
+    assert overlay.ask("db.example.net", BLOG) == "192.0.2.4"
+
+    set_own(overlay, WEB, callers={})
+    overlay.responder.may_postpone = False
+    assert overlay.ask("db.example.net", SHOP) == "NXDOMAIN"
 
 
 def test_cluster_address_has_a_ptr_record(overlay):
