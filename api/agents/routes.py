@@ -18,6 +18,7 @@ from discovery.api.agents import (
     traefik,
     vouchers,
 )
+from discovery.api.handlers import calls
 from discovery.api.request.facts import Fact
 from discovery.api.request.router import Endpoint, Route, for_operators
 from discovery.registry import topics
@@ -77,6 +78,32 @@ ROUTES: Final = (
         "agent_ports",
         "/api/v1/agents/{name}/ports",
         POST=Endpoint(ports.post, body=ports.BODY, responses={204: None}, permission="register", scope="each"),
+    ),
+    Route.of(
+        "agent_calls",
+        "/api/v1/agents/{name}/calls",
+        POST=Endpoint(
+            calls.report,
+            body_max=limits.HTTP_BATCH_BYTES_MAX,
+            body=calls.BODY,
+            responses={204: None},
+            permission="register",
+            scope="each",
+            facts=[Fact.CHANGES_NO_STATE],
+        ),
+    ),
+    Route.of(
+        "calls",
+        "/api/v1/calls",
+        GET=Endpoint(
+            calls.list_all,
+            query=calls.QUERY,
+            topic=lambda call: topics.ANYTHING,
+            responses={200: calls.Calls},
+            permission="read",
+            scope="each",
+            facts=[Fact.NEEDS_NODE],
+        ),
     ),
     Route.of(
         "agent_corrections",

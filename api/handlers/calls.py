@@ -11,7 +11,6 @@ from aiohttp import web
 
 from discovery import limits
 from discovery.access.acl import EVERYTHING
-from discovery.api.handlers.instance_search import can_read_agents
 from discovery.api.request.context import ALREADY_VISIBLE, JSON, Call
 from discovery.api.request.pagination import in_slices
 from discovery.api.request.token_access import require_agent
@@ -33,7 +32,7 @@ class CallView(msgspec.Struct):
     Args:
         address: the called address if it has no known service. The namespace and the service are then empty.
         port: such as ``80/tcp``, or ``other`` for the further ports of a caller that has used many.
-        hosts: where the caller runs.
+        hosts: where the caller runs, unless it is hidden.
         connections: the new connections and UDP flows since those hosts booted, including the refused ones.
         reasons: how many were refused for each reason.
         last_seen_ms: in Unix milliseconds.
@@ -85,7 +84,7 @@ async def list_all(call: Call) -> web.StreamResponse:
     views = [_view(*rows[key]) async for key in in_slices(sorted(rows))]
 
     known = call.app.agents.hosts
-    agents = list(filter(None, map(known.named, sorted(known.names())))) if can_read_agents(call) else []
+    agents = list(filter(None, map(known.named, sorted(known.names()))))
     missing = [host for host in agents if host.name not in by_host]
     truncated = [host.name for host in agents if host.name in by_host and by_host[host.name].is_truncated]
     silent = [host.name for host in missing if host.network.has_overlay]
@@ -112,7 +111,7 @@ def _view(tally: Tally, hosts: Iterable[str]) -> CallView:
         address=tally.address,
         port=tally.port,
         caller=tally.caller,
-        hosts=sorted(hosts),
+        hosts=[] if tally.caller == _HIDDEN else sorted(hosts),
         connections=tally.connections,
         refused=sum(tally.reasons.values()),
         reasons=tally.reasons,

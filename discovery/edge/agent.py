@@ -28,7 +28,7 @@ from discovery.api.request.context import AGENT_HELD, AGENT_LOCK
 from discovery.command import PortState
 from discovery.conditions import Condition
 from discovery.edge.replica import Replica
-from discovery.errors import Conflict, NotApplied, RegistryError
+from discovery.errors import Conflict, InvalidInput, NotApplied, RegistryError
 from discovery.model import is_host_name
 from discovery.registry.clocks import EdgeClock
 from discovery.reserved_keys import consul_records, core_keys
@@ -195,9 +195,12 @@ class ClusterClient:
         while await self._has_renewed.wait():
             self._has_renewed.clear()
             if self._calls_version not in ("", current().version):
-                update = current().update_for(self._calls_version)
+                path, update = f"/api/v1/agents/{name}/calls", current().update_for(self._calls_version)
                 with contextlib.suppress(RegistryError):  # the next heartbeat shows what is missing
-                    await self.post(f"/api/v1/agents/{name}/calls", msgspec.json.encode(update))
+                    try:
+                        await self.post(path, msgspec.json.encode(update))
+                    except InvalidInput:  # this host must count as silent, and not with its old counts
+                        await self.post(path, msgspec.json.encode(calls.HostCalls().update_for("")))
 
     async def bundle(self) -> trust.Bundle | None:
         """Return the CAs that the last heartbeat announced, fetching them if they are new; ``None`` if unknown."""

@@ -5,6 +5,7 @@ The counts never enter the log. A host keeps them in memory and in a file, and a
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable
 from typing import Final, Literal
 
@@ -14,7 +15,7 @@ from msgspec.structs import replace
 from discovery import limits
 
 OTHER_PORTS: Final = "other"
-"""Stands for the ports of a caller that has used too many of one service, as a scanner does."""
+"""Stands for the ports of a caller that has used too many of one service, as a scanner does, and for 0."""
 HEADER: Final = "X-Registry-Calls"
 """In the response to an edge's heartbeat, the :attr:`HostCalls.version` of the node's copy."""
 
@@ -111,21 +112,23 @@ class HostCalls(msgspec.Struct, frozen=True):
         """Return the counts after further calls."""
         sequence = self.sequence + 1
         tallies = self.tallies.copy()
+        ports = Counter(tally.pair for tally in tallies.values())
         for tally in new_calls:
             if tally.key not in tallies:
-                pair = tally.pair
-                if sum(key.startswith(pair) for key in tallies) >= limits.CALLER_PORTS_MAX:
+                ports[tally.pair] += 1
+                if ports[tally.pair] > limits.CALLER_PORTS_MAX:
                     tally = replace(tally, port=OTHER_PORTS)
             before = tallies.get(tally.key)
             tallies[tally.key] = replace(tally if before is None else before.plus(tally), sequence=sequence)
         return HostCalls(self.run, sequence, self.is_truncated, tallies).bounded()
 
     def bounded(self) -> HostCalls:
-        """Return the counts without the oldest tallies beyond the limit. A copy drops the same ones."""
+        """Return the counts within the limit. Addresses without a service go first, then the oldest. A copy agrees."""
         if len(self.tallies) <= limits.HOST_TALLIES_MAX:
             return self
-        newest = sorted(self.tallies, key=lambda key: (self.tallies[key].sequence, key))[-limits.HOST_TALLIES_MAX :]
-        return replace(self, is_truncated=True, tallies={key: self.tallies[key] for key in newest})
+        ranked = sorted(self.tallies.values(), key=lambda each: (bool(each.service), each.sequence, each.key))
+        kept = {each.key: each for each in ranked[-limits.HOST_TALLIES_MAX :]}
+        return replace(self, is_truncated=True, tallies=kept)
 
     def update_for(self, version: str) -> Update:
         """Return what brings a copy with some version up to date."""

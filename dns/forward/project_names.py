@@ -103,7 +103,8 @@ def is_withheld(zone: Zone, name: bytes, client: str) -> bool:
     names = hosts.container_names(host.network.environment)
     group = _group_of(hosts, host, client)
     if group is None or (host is hosts.own and not host.caller_projects):
-        return name in names.bare
+        is_from_host = host is hosts.own and not reach.is_within(client, host.network.bridges)
+        return name in names.bare and not is_from_host
     own = group.project.encode()
     services = names.by_project.get(own, {}).get(name, ())
     if _is_apart(host, own) or _has_container(host, group.project, name.decode("latin-1")):

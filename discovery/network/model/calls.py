@@ -12,10 +12,10 @@ from discovery.conditions import Condition
 from discovery.containers.model import compose
 from discovery.containers.model.container import Inspected
 from discovery.containers.model.overlay_files import BalancedService
-from discovery.network.model.plan import KernelPlan, gateway
+from discovery.network.model.plan import KernelPlan, destinations, gateway
 from discovery.network.model.targets import Caller, Target
 from discovery.traffic import balancing, projects, reach
-from discovery.traffic.calls import CallerName, Reason, Tally
+from discovery.traffic.calls import OTHER_PORTS, CallerName, Reason, Tally
 from discovery.traffic.projects import EVERY, CallerGroup, Opening, PrivateContainer
 
 ADVICE_REFUSALS_MIN: Final = 10
@@ -118,14 +118,14 @@ class Counted(NamedTuple):
             namespace, service, address = callee.namespace, callee.service, ""
 
         reason = self._reason(named, callee) if self.may_be_refused else "closed"
-        is_refused_udp = not self.call.port.endswith("/tcp") and reason != "closed"
+        is_known = named is not None or callee is not None
+        is_refused_udp = is_known and not self.call.port.endswith("/tcp") and reason != "closed"
         refused = self.connections if is_refused_udp else self.refused
         reasons = {reason: refused} if refused else {}
         refused_ms = self.at_ms if refused else 0
         name = self.owner.name
-        return Tally(
-            namespace, service, self.call.port, name, address, self.connections, reasons, self.at_ms, refused_ms
-        )
+        port = self.call.port if reach.is_port(self.call.port) else OTHER_PORTS
+        return Tally(namespace, service, port, name, address, self.connections, reasons, self.at_ms, refused_ms)
 
     def _reason(self, service: BalancedService | None, callee: Callee | None) -> Reason:
         call, situation = self.call, self.situation
@@ -134,6 +134,10 @@ class Counted(NamedTuple):
             return "no_instance"
         if service is not None and not situation.reached(call):
             return "port_not_open" if service.ports else "no_instance"
+        number, _, protocol = call.port.partition("/")
+        slots = situation.plan.balancing.slots.get(call.called, {})
+        if service is not None and not destinations(slots, (int(number), protocol)):  # as when their host is dead
+            return "no_instance"
         if callee is None:  # a service address can lead to a program outside the overlay
             return "no_instance" if service is None else "closed"
 

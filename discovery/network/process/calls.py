@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import secrets
 import time
 from collections import deque
 from collections.abc import Iterator, Mapping
+from itertools import islice
 from pathlib import Path
 from typing import Final
 
@@ -26,9 +28,12 @@ from discovery.system.state_file import StateFile
 from discovery.traffic import projects, reach
 from discovery.traffic.calls import HostCalls
 
+logger: Final = logging.getLogger(__name__)
+
 FILE: Final = "calls.json"
 SAVE_INTERVAL_S: Final = 30.0
 LOOKUP_VALID_S: Final = 30.0
+LOOKUPS_MAX: Final = 256  # for one round
 RETRY_S: Final = 1.0
 ROUNDS_MAX: Final = 1800  # that wait for their names while the daemon is stopped
 
@@ -65,11 +70,15 @@ class CallCounter:
             yield from self._refusals.conditions(self._situation.openings, time.monotonic())
 
     async def collect(self, situation: Situation, *, must_read: bool) -> None:
-        """Take the calls under the last plan, before the next one is applied. Raises OSError."""
+        """Take the calls under the last plan, before the next one is applied."""
         before, self._situation = self._situation or situation, situation
         if not (must_read or self._kernel.has_new_calls):
             return
-        connections, refusals = await asyncio.to_thread(self._kernel.read_calls)
+        try:
+            connections, refusals = await asyncio.to_thread(self._kernel.read_calls)
+        except OSError as error:  # the rules matter more, and applying them may repair this
+            logger.info("cannot read the counts of calls, will retry: %s", error)
+            return
         if self._kernel.readings != self._collected or connections:  # a set that was emptied must be saved too
             self._collected = self._kernel.readings
             found = calls.counted(connections, refusals, before, situation, time.time_ns() // 1_000_000)
@@ -83,7 +92,12 @@ class CallCounter:
             found, readings = self._rounds.popleft()
             if not self._rounds:
                 self._has_rounds.clear()
-            addresses = {each.address_to_look_up for each in found} - {""}
+            # A scan of the range must not cause a request for each address. Those that have answered come first.
+            found.sort(
+                key=lambda each: each.address_to_look_up == each.call.called and each.refused >= each.connections
+            )
+            wanted = dict.fromkeys(filter(None, (each.address_to_look_up for each in found)))
+            addresses = islice(wanted, LOOKUPS_MAX)
             self._add(found, {address: await self._callee(address) for address in addresses}, readings)
 
     def _add(self, found: list[Counted], callees: Mapping[str, Callee | None], readings: Readings) -> None:

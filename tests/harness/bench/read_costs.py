@@ -105,6 +105,7 @@ SMALL_READS: Final = [
     "/api/v1/audit?limit=1",
     "/api/v1/cluster",
     "/api/v1/events?service=cart",
+    "/api/v1/calls",
     "/api/v1/holds",
     "/api/v1/holds/effect?host=worker",
     "/api/v1/holds/effect?service=large&host=h0",

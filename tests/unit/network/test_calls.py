@@ -11,7 +11,7 @@ from discovery.containers.model.overlay_files import Backend, BalancedService
 from discovery.network.kernel.call_counts import increases
 from discovery.network.model import calls
 from discovery.network.model.calls import ADVICE_S, Call, Callee, Refusals, Situation
-from discovery.network.model.plan import KernelPlan, ServiceRules, Tunnel
+from discovery.network.model.plan import ANY_PORT, Balancing, KernelPlan, ServiceRules, Tunnel
 from discovery.network.model.targets import Caller
 from discovery.reserved_keys.overlay_blocks import OverlayHost
 from discovery.traffic.calls import OTHER_PORTS, CallerName, HostCalls, Tally
@@ -31,6 +31,8 @@ def situation(project="blog", network="back", ports={"any": BACKENDS}, openings=
     container = Container("", "c", "c", labels, "running", 1, "", networks=(Network(network, SOURCE),))
     callers = {Caller("br0", SOURCE): CallerGroup(project, (network,))}
     services = {SERVICE: BalancedService("shop", "db", ports)}
+    slots = {ANY_PORT: (REMOTE,)} if ports else {}
+    fields.setdefault("balancing", Balancing({SERVICE: slots}))
     return Situation(replace(PLAN, **fields), {"c": Inspected(container, {})}, {}, callers, services, openings)
 
 
@@ -47,6 +49,7 @@ def tally(before, callee=DB, call=Call(SOURCE, SERVICE, "80/tcp"), refused=1, no
         (situation("shop"), DB, "closed"),
         (situation(openings=[Opening("db.shop", "blog")]), DB, "closed"),
         (situation(ports={}), None, "no_instance"),
+        (situation("shop", balancing=Balancing()), DB, "no_instance"),
         (situation(last_resorts={SERVICE: frozenset()}), DB, "no_instance"),
         (situation(ports={"81/tcp": BACKENDS}), PUBLIC, "port_not_open"),
         (situation(ports={"80/tcp": BACKENDS}), PUBLIC, "closed"),
@@ -100,6 +103,17 @@ def test_advice_lasts_while_a_caller_keeps_being_refused():
     [advice] = refusals.conditions((), 99 + ADVICE_S)
     assert "`discovery overlay open db.shop --to blog`" in advice.remedy
     assert list(refusals.conditions([Opening("shop", "blog")], 100)) == []
+
+
+def test_call_to_port_0_has_a_port_that_a_node_accepts():
+    assert tally(situation(), call=Call(SOURCE, SERVICE, "0/tcp")).port == OTHER_PORTS
+
+
+def test_scan_of_the_range_displaces_no_service():
+    real = Tally("shop", "db", "80/tcp", CallerName("host"), connections=1)
+    scan = [Tally("", "", "80/tcp", CallerName("host"), f"10.210.{n // 250}.{n % 250}") for n in range(4000)]
+
+    assert real.key in HostCalls("a").plus([real]).plus(scan).tallies
 
 
 def test_scanner_displaces_no_other_caller():

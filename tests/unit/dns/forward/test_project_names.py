@@ -291,6 +291,7 @@ def test_search_domain_does_not_replace_a_service_that_is_down_or_a_caller_that_
     set_own(overlay, WEB, callers={})
     overlay.responder.may_postpone = False
     assert overlay.ask("db.example.net", SHOP) == "NXDOMAIN"
+    assert overlay.ask("db.example.net", OWN_HOST) == "192.0.2.4"
 
 
 def test_cluster_address_has_a_ptr_record(overlay):
