@@ -4,6 +4,7 @@ The row ``connection`` compares three paths between containers of two hosts: the
 overlay. The last two have a pair of hosts of their own, so that our rules cost them nothing. The rounds alternate
 between the paths. The row ``idle`` compares the CPU time and memory of an idle edge with those of an earlier release.
 The row ``service`` measures a service address beside a cluster address, and the cost of 10,000 services.
+The row ``counting`` measures new connections with and without the table that counts them.
 The row ``changes`` measures the CPU time of a change under load. It needs no package, and takes about four minutes.
 
     bench_overlay.py                              print the tables
@@ -47,6 +48,8 @@ SERVICES, SERVICES_CPU_MAX, CHANGE_S_MAX, CHANGES = 10_000, 1.2, 0.2, 30
 CHANGE_PAUSE_S = 1  # so that each change meets an idle host
 SERVICE_TABLE = "A service address beside a cluster address"
 SERVICE_COLUMNS = ("Measurement", "Cluster address", "Service address", "Speed relative to the cluster address")
+COUNTING_TABLE = "The cost of counting calls"
+COUNTING_COLUMNS = ("Measurement", "Not counted", "Counted", "Speed relative to not counting")
 FLOWS, FEW_SERVICES, MANY_SERVICES, COST_RATIO_MAX = 60_000, 200, 15_000, 2
 COST_TABLE = "The CPU time of an edge for one change"
 COST_COLUMNS = ("Change", "Load", "CPU time", "Ratio", "Goal")
@@ -333,6 +336,36 @@ def compare_service_addresses(page: Path | None) -> None:
         measure_service_path(node, edge, report)
 
 
+def measure_counting(node: Host, edge: Host, report: Report) -> None:
+    exposed = " ".join(f"--expose {port}" for port in PORTS)
+    route = connect(node, edge, "ours", f"--label discovery.service=ours {exposed}")
+    edge.output("systemctl stop discovery-overlay")  # its rules stay, and it would put the table back
+    edge.output("nft list table ip discovery_calls >/run/calls.nft")
+    with_us, without_us = [], []
+    for _ in range(ROUNDS):
+        with_us.append(route.new_connection_us())
+        edge.output("nft delete table ip discovery_calls")
+        without_us.append(route.new_connection_us())
+        edge.output("nft -f /run/calls.nft")
+    times = (f"{statistics.median(values):.1f} µs" for values in (without_us, with_us))
+    cells = ("New connection with one round trip", *times, str(Range.of_ratios(without_us, with_us)))
+    report.table(COUNTING_TABLE, *COUNTING_COLUMNS)
+    report.row(COUNTING_TABLE, *cells)
+    report.headline(dict(zip(COUNTING_COLUMNS, cells, strict=True)))
+
+
+def compare_counting(page: Path | None) -> None:
+    report = Report()
+    layers = dict.fromkeys(("n1", "worker"), (DOCKER_28, NETWORK_TOOLS))
+    with (
+        publishing("counting", report, page),
+        tempfile.TemporaryDirectory() as folder,
+        packaged_hosts(Path(folder), layers) as (node, edge),
+    ):
+        set_up("discovery init --systemd --container-network", [node], [edge])
+        measure_counting(node, edge, report)
+
+
 def report_costs(report: Report, change: str, load: str, small_s: float, large_s: float) -> None:
     assert min(small_s, large_s) > 0, f"{change}: the cost is lost in the noise"
     ratio = Range.of_ratios([large_s], [small_s])
@@ -374,6 +407,7 @@ ROWS = {
     "connection": compare_paths,
     "idle": compare_idle_edges,
     "service": compare_service_addresses,
+    "counting": compare_counting,
     "changes": compare_changes,
 }
 
