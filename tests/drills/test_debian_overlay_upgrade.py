@@ -26,7 +26,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 
 LAYERS = {"n1": [DOCKER_28], "n2": [ENGINES], "n3": [PODMAN], "worker": [DOCKER_28]}
 PRIVATE_PORT = 8001
-API_LABELS = {"discovery.service": "api", "discovery.port": str(PORT)}
+API_LABELS = {"discovery.service": "api", "discovery.port": str(PORT), "traefik.enable": "true"}
 SHOP = {"api": stand_in(PORT, PRIVATE_PORT, labels=API_LABELS), "db": stand_in(), "client": stand_in()}
 CALLS_MIN = 100
 ECHO_PORT = 7
@@ -145,6 +145,11 @@ def test_upgrade_fails_no_call_and_keeps_the_answers(hosts, shop):
             host.output(f"cd /share; {install}")
             wait_until_healthy(host)
         eventually(lambda: f"level     {LEVEL}" in wait_until_healthy(n1), TIMEOUT_S, "the new feature level")
+
+        token = n1.output("discovery tokens create traefik --allow read --allow read:system/traefik").strip()
+        catalog = "https://localhost:8500/v1/traefik/proxy/v1/catalog/services"
+        read_catalog = f"curl -sf --cacert /etc/discovery/ca.pem -H 'X-Consul-Token: {token}' {catalog}"
+        eventually(lambda: "api.shop" in n3.output(read_catalog), TIMEOUT_S, "the labels of an older container")
 
     assert len(addresses) == 1, addresses
     assert dns_answers(hosts) == answers_before
