@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final, get_args
 
+from discovery.config.addresses import parse_ip
 from discovery.containers.model import resolvers
 from discovery.explain import instances
 from discovery.explain.facts import Facts, Finding, Json
@@ -62,6 +63,24 @@ def source(facts: Facts, host: Host, identity: object, view: Json, server_host: 
     return Source(view["id"], server_host, next(iter(known), None), "the address of its group, which takes no calls")
 
 
+def about_address(facts: Facts, callers: list[Host]) -> Finding | None:
+    """Return whose address the user has typed, if it is one that no other host can call."""
+    if facts.target.service or (ip := parse_ip(facts.typed_name)) is None:
+        return None
+    hosts = facts.fleet.callers
+    remedy = "If a server announces it, let it announce its service's name (docs/guides/compose.md#clustered-software)."
+    for host in hosts:
+        if group := next((each.group for each in host.network.group_addresses if each.address == str(ip)), None):
+            message = f"{ip} is the source address of containers of {group.project} on {host.name}, and takes no calls."
+            return Finding("error", "uncallable_address", message, remedy)
+    owners = [host.name for host in hosts if any(ip in each for each in reach.parse_subnets(host.network.bridges))]
+    if not owners:
+        return None
+    message = f"{ip} is on a container bridge of {brief(owners)}. A call to it never leaves the caller's host."
+    may_be_neighbor = any(caller.name in owners for caller in callers)
+    return Finding("warning" if may_be_neighbor else "error", "uncallable_address", message, remedy)
+
+
 def about_dns(host: Host, view: Json) -> Iterator[Finding]:
     """Yield why a caller may not get its host's answer."""
     if not (flaw := view["meta"].get(container_meta.DNS_FLAW)):
@@ -101,7 +120,7 @@ def about_tunnel(facts: Facts, host: Host, callee: Json) -> Iterator[Finding]:
 
 
 def about_port(facts: Facts, callees: list[Json]) -> Iterator[Finding]:
-    """Yield a finding if any of the instances does not listen on the port in the name."""
+    """Yield a finding if any of the instances does not listen on the port in the name, or without one on any."""
     if facts.policy.get("use_priority"):  # a closed primary promotes no standby
         priority = min((each["priority"] for each in callees), default=0)
         callees = [each for each in callees if each["priority"] == priority]
@@ -109,12 +128,16 @@ def about_port(facts: Facts, callees: list[Json]) -> Iterator[Finding]:
     if not closed:
         return
     ports = sorted({port for each in closed for port in container_meta.listening_ports(each["meta"]) or ()})
-    message = f"Port {facts.typed_port} accepts no connections in {brief(each['id'] for each in closed)}. "
-    message += f"A server listens there only on {brief(ports)}." if ports else "Nothing listens there."
+    places = brief(f"{each['id']} on {each.get('host')}" for each in closed)
+    message = f"No TCP port accepts connections in {places}."
+    if facts.typed_port:
+        message = f"Port {facts.typed_port} accepts no connections in {places}. "
+        message += f"A server listens there only on {brief(ports)}." if ports else "Nothing listens there."
     remedy = "Check the port and the container's log. The server must listen on 0.0.0.0, and not on 127.0.0.1."
     answers = {record["data"] for record in facts.answers}
     if len(closed) == len(callees):
-        yield Finding("error", "not_listening", message, remedy)
+        is_refused = facts.typed_port and facts.caller  # without a port, the call may use UDP
+        yield Finding("error" if is_refused else "warning", "not_listening", message, remedy)
     elif facts.is_answered_with_service_address:
         yield Finding("note", "not_listening", f"{message} Such replicas get no calls at the service address.", remedy)
     elif any(answers.intersection(instances.reach(facts, each).addresses) for each in closed):
@@ -124,7 +147,9 @@ def about_port(facts: Facts, callees: list[Json]) -> Iterator[Finding]:
 def _is_closed(port: int, view: Json) -> bool:
     """Return whether a container is known not to listen on a port. One that it declares only for UDP is unknown."""
     listening = container_meta.listening_ports(view["meta"])
+    if not port:
+        return listening == frozenset()
     declared = {f"{each['port']}/{each['protocol']}" for each in view["ports"]}
     declared.update(view["meta"].get(reach.CLUSTER_PORTS, "").split(","))
-    is_reported = f"{port}/tcp" in declared or (port > 0 and f"{port}/udp" not in declared)
+    is_reported = f"{port}/tcp" in declared or f"{port}/udp" not in declared
     return is_reported and listening is not None and f"{port}/tcp" not in listening

@@ -140,7 +140,7 @@ class Collector:
         """Find the service that ``--from`` names. With private projects, it can also name a host or a container."""
         facts = self._facts
         facts.caller = mesh.qualify(self._caller, namespace)
-        if not facts.fleet.has_private_projects:
+        if facts.agents and not facts.fleet.has_private_projects:
             return
         namespace, _, service = facts.caller.partition("/")
         namespace = self._namespace_in(self._environment(), namespace, service)

@@ -45,10 +45,12 @@ _IN_VERDICT: Final = (
     "edge_token",
     "service_address_refuses",
     "last_resort",
+    "not_listening",
     *(f"suspect_{mark}" for mark in suspects.REASONS),
 )
 _REGISTERING: Final = frozenset({"engine", "tracker", "registration", "container_labels", "service_files"})
 _LOG: Final = "journalctl -u 'discovery*'"  # the container process may have a unit of its own
+_ANSWERS: Final = {True: "yes", False: "no", None: "unknown"}
 _CAUSES: Final = {
     "inactive": ("inactive, because their service has another active host", ""),
     "draining": ("draining", "Run: discovery undrain {instance}"),
@@ -71,12 +73,7 @@ _CAUSES: Final = {
         "waiting for a check to pass",
         "Check the port and path. For the probe's output, pass the agent that runs the check as --server.",
     ),
-    "not_ready": (
-        "set to not_ready",
-        "On a container's host, docker inspect or podman inspect shows why its HEALTHCHECK fails, and "
-        f"{_LOG} why a check label does. discovery run logs its own checks. "
-        "For other clients, set the status to ready.",
-    ),
+    "not_ready": ("set to not_ready", "discovery run logs its own checks. For other clients, set the status to ready."),
     "reported_error": ("reporting an error", "Fix the cause of that error. Its client then makes the instance ready."),
     "failing_but_ready": ("failing a check, but still ready", "Fix the service before min_healthy lets it go."),
     "probe_failed": ("failing their last probe", "Fix the service, or the target of the check, before it leaves DNS."),
@@ -149,6 +146,11 @@ def diagnose(facts: Facts) -> Explanation:
     if projects.is_asked(facts):
         call_report, about_calls = projects.diagnose_call(facts, resolves)
         repeated = {finding.code for finding in about_calls}
+        if repeated & {
+            "hosts_unknown",
+            "uncallable_address",
+        }:  # the name may be an alias, and an address needs no record
+            repeated |= {"no_service", "no_record"}
         findings = [finding for finding in findings if finding.code not in repeated]
     else:
         mesh_report, about_calls = calls.diagnose(facts)
@@ -215,7 +217,7 @@ def _verdict(facts: Facts, resolves: bool | None, findings: list[Finding]) -> st
         verdict += " (its service address)"
     elif len((facts.selection or {}).get("groups", ())) > 1:
         verdict += " (each answer has one group of the split)"
-    if any(code.startswith("resolver_") for code in codes):
+    if any(code.startswith("resolver_") for code in codes) and not projects.is_in_project(facts):
         verdict += " in the cluster, but not with this host's resolver"
     failing = (finding.message for finding in findings if finding.code in _IN_VERDICT)
     return _sentences(verdict if verdict.endswith(".") else f"{verdict}.", *failing)
@@ -224,8 +226,12 @@ def _verdict(facts: Facts, resolves: bool | None, findings: list[Finding]) -> st
 def _call_verdict(facts: Facts, report: CallReport | MeshReport, findings: list[Finding]) -> str:
     """Say whether the caller may call the service. ``findings`` has the reason of a refusal first."""
     callee = facts.target.path if facts.target.service else facts.target.name
-    if isinstance(report, CallReport) and report.port:
-        callee += f" on port {report.port}"
+    hosts: dict[str, list[str]] = {}
+    if isinstance(report, CallReport):
+        callee = facts.target.path if facts.target.service else facts.typed_name
+        callee += f" on port {report.port}" if report.port else ""
+        for host, may_call in report.hosts.items():
+            hosts.setdefault(_ANSWERS[may_call], []).append(host)
     if report.may_call and isinstance(report, MeshReport):
         entry = mesh.admitting_entry(report.allow_from or (), facts.caller)
         return f"{facts.caller} may call {callee}: allow_from has {entry}, and an instance with a mesh port is ready."
@@ -234,8 +240,12 @@ def _call_verdict(facts: Facts, report: CallReport | MeshReport, findings: list[
         findings = [finding for finding in findings if finding.code in ("allowed", "local_container")]
     elif report.may_call is None:
         outcome = f"Cannot tell whether {facts.caller} may call {callee}."
+        findings = [finding for finding in findings if finding.severity == "warning"] or findings
     else:
         outcome = f"{facts.caller} cannot call {callee}."
+    if len(hosts) > 1:
+        answers = "; ".join(f"{answer} on {brief(names)}" for answer, names in hosts.items())
+        outcome = f"Whether {facts.caller} may call {callee} depends on its host: {answers}."
     return " ".join([outcome, *(finding.message for finding in findings[:1])])
 
 
@@ -439,13 +449,17 @@ def _no_instances(facts: Facts, guess: str) -> Finding:
     target = facts.target
     removals = instances.removals(facts)
     register = f"discovery register {target.service} -n {target.namespace}"
+    is_in_project = projects.is_in_project(facts)
+    start = "Start its container. If that runs, `discovery status` says why it is not registered."
     if not removals:
         state = "is not registered"
         if facts.service:
             has_only_address = facts.service.get("revision") == 0
             state = "has no instances" if has_only_address else "has settings, but no instances"
         remedy = f"{guess}To register an instance: {register}"
-        if any(each["name"] == "container_labels" for raised in facts.conditions.values() for each in raised):
+        if is_in_project:
+            remedy = guess + start
+        elif any(each["name"] == "container_labels" for raised in facts.conditions.values() for each in raised):
             remedy = f"{guess}If it is a container, run {_LOG} on its host. Otherwise, run: {register}"
         return Finding("error", "no_service", f"The service {target.path} {state}.", remedy)
     event = removals[0]
@@ -464,6 +478,8 @@ def _no_instances(facts: Facts, guess: str) -> Finding:
         "container_died": ("was removed when its container stopped", "Start the container."),
         "revoked": ("lost its lease", f"Register it again: {register}"),
     }.get(event["kind"], deregistration)
+    if is_in_project and (event["kind"] == "expired" or event.get("planned") is not False):
+        remedy = start
     message = f"The service {target.path} has no instances. The last one, {event['id']}, {reason} at {event['time']}."
     return Finding("error", "all_removed", message, remedy)
 
@@ -567,16 +583,15 @@ def _about_instances(facts: Facts, reports: list[InstanceReport], resolves: bool
             remedy = f"Remedy: {copies.ways_out(*names, has_active_copy=instances.has_active(facts))}."
         elif kinds := [kind for kind in instance.get("holds", ()) if kind != "weight"]:
             remedy = "Run: " + " && ".join(holds.end_command(kind, instance) for kind in kinds)
-        elif cause == "not_ready" and has_none_in_dns and _is_container_outside_projects(instance):
-            remedy += (
-                " A check that calls its own service's name cannot pass, because DNS has only ready instances. "
-                f"Let it call localhost, or run: discovery service set {facts.target.path} --publish-not-ready"
-            )
+        elif cause == "not_ready" and instances.is_tracked(instance):
+            remedy = "On a container's host, docker inspect or podman inspect shows why its HEALTHCHECK fails, and "
+            remedy += f"{_LOG} why a check label does."
+            if has_none_in_dns and PROJECT not in instance["meta"]:
+                remedy += (
+                    " A check that calls its own service's name cannot pass, because DNS has only ready instances. "
+                    f"Let it call localhost, or run: discovery service set {facts.target.path} --publish-not-ready"
+                )
         yield Finding("error" if is_cause else "warning", cause, message, remedy)
-
-
-def _is_container_outside_projects(instance: Json) -> bool:
-    return instances.is_tracked(instance) and PROJECT not in instance["meta"]
 
 
 def _about_holds(facts: Facts) -> Iterator[Finding]:

@@ -104,7 +104,7 @@ class Facts:
         typed_service_address: what the user typed, if ``target`` is the service that has this service address.
         has_service_addresses: the cluster setting ``service_addresses``.
         overlay: the overlay's range, hosts and openings.
-        caller_instances: those of ``caller``, if any host has private projects.
+        caller_instances: those of ``caller``, if any host has private projects or the hosts are unknown.
         calling_host: the host that the user has named in place of ``caller``.
         typed_name: the name as the user typed it, without the port.
         typed_port: the port after the name, or 0.

@@ -31,12 +31,14 @@ class CallReport:
     Args:
         port: the port in the name. Without one, a call is allowed if any port is open to the caller.
         may_call: whether each instance of the caller may call each ready instance; ``None`` if that is unknown.
+        hosts: the same for the instances on each of the caller's hosts.
         sources: what the servers at cluster addresses see; at most :data:`instances.LISTED_MAX`.
     """
 
     caller: str
     port: int | None
     may_call: bool | None
+    hosts: dict[str, bool | None]
     sources: list[arrival.Source]
 
 
@@ -52,7 +54,10 @@ def is_asked(facts: Facts) -> bool:
     """Return whether ``--from`` asks about the container network, and not about the mesh."""
     if facts.calling_host:
         return True
-    if not (facts.caller and facts.fleet.has_private_projects) or any(map(calls.mesh_ports, facts.instances)):
+    may_have_projects = facts.fleet.has_private_projects
+    if not facts.agents:  # a server without a leader lists no hosts, but it still has the instances
+        may_have_projects = any(map(instances.is_tracked, (*facts.caller_instances, *facts.instances)))
+    if not (facts.caller and may_have_projects) or any(map(calls.mesh_ports, facts.instances)):
         return False
     return any(map(_private, facts.instances)) or not (facts.service or {}).get("allow_from")
 
@@ -78,6 +83,14 @@ def diagnose(facts: Facts) -> Iterator[Finding]:
     private = next(filter(None, map(_private, facts.instances)), None)
     if private is not None and not is_asked(facts):
         yield _about_privacy(facts, private)
+        yield from arrival.about_port(facts, _callees(facts))
+
+
+def is_in_project(facts: Facts) -> bool:
+    """Return whether the name is in a private project, whose containers only their hosts register."""
+    listed = facts.fleet.project_services()
+    namespaces = {namespace_in(host.network.environment, each.namespace) for host, each in listed}
+    return facts.is_bare_in_project or facts.target.namespace in namespaces or any(map(_private, facts.instances))
 
 
 def _apart_hosts(facts: Facts, namespace: str) -> list[str]:
@@ -118,7 +131,20 @@ def with_callers_answer(facts: Facts) -> Facts:
 def diagnose_call(facts: Facts, resolves: bool | None) -> tuple[CallReport, list[Finding]]:
     """Return the answer to ``--from``. A refusal is an error, and a warning stands for something that is unknown."""
     callers, callees = _callers(facts), _callees(facts)
-    findings = list(dict.fromkeys(finding for caller in callers for finding in _judge_all(facts, caller, callees)))
+    port = facts.typed_port or None
+    if not facts.agents:
+        message = f"{facts.server} did not list the hosts, whose networks decide that."
+        remedy = "Ask a server that has contact with a leader, with a token that has the rule read."
+        return CallReport(facts.caller, port, None, {}, []), [Finding("warning", "hosts_unknown", message, remedy)]
+    if finding := arrival.about_address(facts, [caller.host for caller in callers]):
+        return CallReport(facts.caller, port, _outcome([finding], True), {}, []), [finding]
+
+    by_host: dict[str, list[Finding]] = {}
+    for caller in callers:
+        by_host.setdefault(caller.host.name, []).extend(_judge_all(facts, caller, callees))
+    findings = list(dict.fromkeys(finding for found in by_host.values() for finding in found))
+    errors = tuple(each.message for each in findings if each.severity == "error")
+    findings = [each for each in findings if each.severity == "error" or not each.message.startswith(errors)]
     project = facts.caller.partition("/")[0]
     if not callers and (apart := _apart_hosts(facts, project)):
         message = f"The containers of {project} on {brief(apart)} are not part of that project, and cannot call it."
@@ -131,16 +157,21 @@ def diagnose_call(facts: Facts, resolves: bool | None) -> tuple[CallReport, list
         remedy = f"Did you mean {' or '.join(guesses)}?" if guesses else "Start it, and name it as SERVICE.PROJECT."
         findings.append(Finding("warning", "unknown_caller", message, remedy))
 
-    severities = {finding.severity for finding in findings}
-    may_call = True if facts.cluster_address else resolves  # an address needs no record
-    if findings and all(finding.code == "local_container" for finding in findings):  # DNS has no say
-        may_call = True
-    elif "error" in severities or not callees:
-        may_call = False
-    elif may_call and "warning" in severities:
-        may_call = None
+    has_answer = (bool(facts.cluster_address) or resolves) if callees else False  # an address needs no record
+    hosts = {host: _outcome(by_host[host], has_answer) for host in sorted(by_host)}
+    outcomes = set(hosts.values()) or {_outcome(findings, has_answer)}
+    may_call = next(outcome for outcome in (False, None, True) if outcome in outcomes)
     sources = [] if may_call is False else _sources(facts, callers, callees)
-    return CallReport(facts.caller, facts.typed_port or None, may_call, sources), findings
+    return CallReport(facts.caller, port, may_call, hosts, sources), findings
+
+
+def _outcome(findings: list[Finding], has_answer: bool | None) -> bool | None:
+    """Return whether the callers with these findings get through. ``has_answer``: DNS leads to an instance."""
+    severities = {finding.severity for finding in findings}
+    is_left_to_engine = any(finding.code in ("local_container", "bare_name") for finding in findings)
+    if "error" in severities or (has_answer is False and not is_left_to_engine):
+        return False
+    return None if "warning" in severities else is_left_to_engine or has_answer
 
 
 def _sources(facts: Facts, callers: list[_Caller], callees: list[Json]) -> list[arrival.Source]:
@@ -232,13 +263,17 @@ def _about_bare_name(facts: Facts, caller: _Caller) -> Finding | None:
     group, name = caller.identity, facts.target.service
     if not (facts.is_bare_in_project and isinstance(group, CallerGroup)):
         return None
+    remedy = f"Call {name}.{group.project} instead."
     if "podman" in caller.view["meta"].get("container.engine", ""):
         cause = "Podman hides the caller's project from DNS, so a bare name has no address on other hosts"
     elif not facts.fleet.hosts.container_names(caller.host.network.environment).is_on_network_of(group, name.encode()):
         cause = "a bare name exists only on the networks of its containers, and the caller is on none of them"
+        networks = {each for private in filter(None, map(_private, facts.instances)) for each in private.group.networks}
+        remedy = f"Connect the caller to one of its networks ({brief(sorted(networks))}). "
+        remedy += f"Or name the port in the label discovery.port, and call {name}.{group.project}."
     else:
         return None
-    return Finding("error", "bare_name", f"On {caller.host.name}, {cause}.", f"Call {name}.{group.project} instead.")
+    return Finding("error", "bare_name", f"On {caller.host.name}, {cause}.", remedy)
 
 
 def _about_neighbor(facts: Facts, caller: _Caller) -> Finding | None:
@@ -266,7 +301,8 @@ def _about_neighbor(facts: Facts, caller: _Caller) -> Finding | None:
         remedy = f"Rename the network {group.project}, whose name hides that of the project."
     start = f"On {host.name}, the engine answers that name itself"
     if not neighbors:
-        return Finding("error", "bare_name", f"{start}, and this host's container does not run.", remedy)
+        message = f"{start}, and this host's container is stopped or not registered."
+        return Finding("warning", "bare_name", message, f"If it runs, `discovery status` says why. {remedy}")
     names = brief(f"{each['meta'].get('container.name', each['id'])} ({each['status']})" for each in neighbors)
     if any(each.get("inactive") for each in neighbors):
         ways = copies.ways_out(target.namespace, target.service, host.name, has_active_copy=instances.has_active(facts))

@@ -183,7 +183,7 @@ async def test_closed_port_is_refused_with_the_open_ones(site, name, hosts, list
     assert text in explanation["verdict"]
 
 
-@pytest.mark.parametrize("name", ["db.shop", "db.shop:80", "db.shop:53", "db.shop:40000"])
+@pytest.mark.parametrize("name", ["db.shop", "db.shop:80", "db.shop:53"])
 async def test_port_that_listens_or_is_not_reported_may_be_called(site, name):
     await start(site, HOSTS, member("db", 1, listening="80/tcp", cluster_ports="53/udp"), API)
 
@@ -372,3 +372,96 @@ async def test_name_of_a_container_outside_its_project_is_not_a_service_to_regis
 
     assert "project shop" in explanation["verdict"]
     assert "register" not in explanation["findings"][0]["remedy"]
+
+
+@pytest.mark.parametrize("name", ["db", "db.shop", "alias"])
+async def test_server_that_cannot_list_the_hosts_gives_no_verdict(site, monkeypatch, name):
+    await start(site, HOSTS, DB, API)
+    monkeypatch.setattr(collect.Collector, "_agents", lambda collector: None)
+
+    explanation = await site.explain(f"{name}:5432", "--from", "api.shop", code=1)
+
+    assert explanation["verdict"].startswith("Cannot tell whether shop/api may call shop/")
+    assert "did not list the hosts" in explanation["verdict"]
+    assert [each for each in explanation["findings"] if each["severity"] == "error"] == []
+
+
+CALLER_REPLICAS = member("api", 1, position=3), API
+
+
+async def test_verdict_names_the_host_whose_callers_a_drain_refuses(site):
+    await start(site, HOSTS, member("db", 1, status="draining"), *CALLER_REPLICAS, has_service_address=True)
+
+    explanation = await site.explain("db", "--from", "api.shop", code=1)
+
+    assert "depends on its host: yes on h1; no on h2. Instance db-1 is draining" in explanation["verdict"]
+    assert explanation["call"]["hosts"] == {"h1": True, "h2": False}
+
+
+async def test_verdict_names_the_host_whose_callers_get_a_dead_server(site):
+    replicas = member("db", 1, listening="none"), member("db", 3, listening="80/tcp")
+    await start(site, [adopted(3, "db"), *HOSTS], *replicas, *CALLER_REPLICAS, has_service_address=True)
+
+    explanation = await site.explain("db:80", "--from", "api.shop", code=1)
+
+    assert "no on h1; yes on h2. Port 80 accepts no connections in db-1 on h1." in explanation["verdict"]
+    assert finding(explanation, "not_listening")["severity"] == "error"
+
+
+async def test_server_that_listens_on_nothing_is_named_without_a_port(site, monkeypatch):
+    monkeypatch.setattr(collect, "system_resolver", lambda name: [])
+    monkeypatch.setattr(collect.dns_probe, "failures", lambda servers, timeout_s: {})
+    await start(site, HOSTS, member("db", 1, listening="none"), API)
+
+    call = await site.explain("db", "--from", "api.shop", code=1)
+    plain = await site.run("explain", "db.shop")
+
+    assert call["call"]["may_call"] is None  # it may serve UDP
+    assert "No TCP port accepts connections in db-1 on h1." in call["verdict"]
+    assert "No TCP port accepts connections in db-1 on h1." in plain["verdict"]
+    assert "resolver" not in plain["verdict"]
+
+
+async def test_neighbor_without_an_instance_may_still_run(site):
+    await start(site, [adopted(2, "api", "db")], API)
+
+    explanation = await site.explain("db", "--from", "api.shop", code=1)
+
+    assert explanation["call"]["may_call"] is None
+    assert "stopped or not registered" in explanation["verdict"]
+    assert "discovery status" in finding(explanation, "bare_name")["remedy"]
+    assert "discovery register" not in str(explanation)
+
+
+async def test_nobody_is_told_to_set_the_status_of_a_container(site):
+    await start(site, HOSTS, member("db", 1, status="not_ready"))
+
+    assert "set the status" not in finding(await site.explain("db.shop", code=1), "not_ready")["remedy"]
+
+
+@pytest.mark.parametrize(
+    ("address", "owner", "may_call"),
+    [
+        ("10.210.1.8", "the source address of containers of shop on h1", False),
+        ("172.21.0.2", "on a container bridge of h1", False),
+        ("172.17.0.2", "on a container bridge of h0, h2", None),
+    ],
+)
+async def test_address_that_a_member_must_not_announce_is_named(site, address, owner, may_call):
+    groups = (GroupAddress("10.210.1.8", SHOP),)
+    first = host(1, "172.21.0.0/16", has_overlay=True, has_private_projects=True, group_addresses=groups)
+    await start(site, [first, adopted(2, "api")], API)
+
+    explanation = await site.explain(f"{address}:6379", "--from", "api.shop", code=1)
+
+    assert explanation["call"]["may_call"] is may_call
+    assert f"call {address} on port 6379. {address} is {owner}" in explanation["verdict"]
+    assert "docs/guides/compose.md#clustered-software" in explanation["findings"][0]["remedy"]
+
+
+async def test_caller_on_another_network_is_told_which_one_to_join(site):
+    await start(site, HOSTS, DB, member("api", 2, CallerGroup("shop", ("other",))))
+
+    remedy = finding(await site.explain("db", "--from", "api.shop", code=1), "bare_name")["remedy"]
+
+    assert remedy.startswith("Connect the caller to one of its networks (net).")

@@ -46,7 +46,8 @@ async def test_close_names_a_wider_opening_that_remains(site):
     result = await site.text("overlay", "close", "db.shop", "--to", "proxy")
 
     assert "discovery overlay close shop --to '*'" in result.stderr
-    await site.text("overlay", "close", "db.shop", "--to", "proxy", code=1)
+    missing = await site.text("overlay", "close", "db.shop", "--to", "proxy", code=1)
+    assert "discovery overlay close shop --to '*'" in missing.stderr
 
 
 @pytest.mark.parametrize(
