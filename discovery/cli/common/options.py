@@ -6,6 +6,7 @@ import contextlib
 import functools
 import itertools
 import os
+import re
 import time
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
@@ -454,7 +455,9 @@ def cluster_views(client: Client) -> Iterator[Response]:
         return
     if refusal is not None:
         output.require_success(refusal)
-    output.fail("\n".join(["no server answered", *reasons]))
+    is_stopped = re.search(r"//(127\.0\.0\.1|localhost):\d+: Connection refused", reasons[0])
+    hint = "if this host has a node or an edge, start it: `systemctl start discovery`" if is_stopped else ""
+    output.fail("\n".join(["no server answered", *reasons]), hint=hint)
 
 
 def _ask_for_cluster(client: Client, server: str) -> Response | Unreachable:

@@ -88,13 +88,15 @@ def close_target(target: str, caller: str, as_json: bool, client: http.Client) -
     Other openings and the label discovery.open_to still apply.
     """
     response = client.write("DELETE", http.path("overlay", "openings", target, caller))
-    is_missing = response.status == HTTPStatus.NOT_FOUND
-    output.require_success(response, "`discovery overlay list` shows the openings" if is_missing else "")
+    if response.status != HTTPStatus.NOT_FOUND:
+        output.require_success(response)
     remaining = (options.read_optional(client, http.path("overlay")) or {}).get("openings", ())
     for each in remaining:
         if each["target"] in ("*", target.rpartition(".")[2], target) and each["caller"] in ("*", caller):
             command = shlex.join(["discovery", "overlay", "close", each["target"], "--to", each["caller"]])
             output.warn(f"a wider opening still applies; to remove it, run `{command}`")
+    if not response.ok:
+        output.require_success(response, "`discovery overlay list` shows the openings")
     output.show({"target": target, "caller": caller}, f"removed the opening of {target} to {caller}", as_json)
     callers.note_selected(client, lambda rows: _needing(client, rows, (target, caller), remaining))
 
@@ -106,6 +108,7 @@ def _needing(
     from discovery.traffic import projects
 
     rows = [row for row in rows if closed[1] in (projects.EVERY, row["caller"]["project"])]
+    rows = [row for row in rows if row["connections"] > row["refused"]]
     if not rows:
         return []
     namespace = callers.narrowing({callers.callee(row) for row in rows}).get("namespace") or None

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 import time
 from http import HTTPStatus
 from typing import Final
@@ -13,7 +12,6 @@ from discovery.cli.common import callers, options, output, targets
 from discovery.cli.common.command import Command, is_given
 from discovery.client import http
 from discovery.naming import environments
-from discovery.traffic.projects import EVERY
 
 UNSEEN: Final = (
     "hosts do not see calls that Docker carries on one bridge, or calls to a published port or a program's own address"
@@ -62,9 +60,15 @@ def _opening_hint(row: callers.Row, now_ms: float) -> str:
     is_current = row["last_refused_ms"] >= max(now_ms - _CURRENT_MS, row["last_seen_ms"] - _REPORT_SKEW_MS)
     if not (is_current and row["service"] and row["reasons"].get("private")) or caller["kind"] == "hidden":
         return ""
+    service = callers.callee(row)
+    if not caller["project"]:  # only an opening to everyone would let it in
+        return (
+            f"{service} has refused a caller outside the projects; `discovery explain {service} --from CALLER` says "
+            "why, and the label discovery.port opens one port to all callers"
+        )
     *prefix, project = row["namespace"].split(environments.SEPARATOR, 1)
     environment = "".join(prefix)
-    if caller["project"] and caller["namespace"] != environments.namespace_in(environment, caller["project"]):
+    if caller["namespace"] != environments.namespace_in(environment, caller["project"]):
         return ""  # no opening applies between two environments
-    command = f"discovery overlay open {row['service']}.{project} --to {shlex.quote(caller['project'] or EVERY)}"
-    return f"to let {caller['project'] or 'all containers and hosts'} call {callers.callee(row)}, run `{command}`"
+    command = f"discovery overlay open {row['service']}.{project} --to {caller['project']}"
+    return f"to let {caller['project']} call {service}, run `{command}`"

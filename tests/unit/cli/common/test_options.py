@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 from pathlib import Path
 
 import pytest
@@ -9,6 +10,7 @@ from click.testing import CliRunner, Result
 
 from discovery.cli.root import group
 from discovery.client import profile
+from harness.cluster.cli import run_cli
 
 
 def run(*arguments: str, **env: str) -> Result:
@@ -52,3 +54,11 @@ def test_invalid_profile_is_a_usage_error_that_names_the_file(profile_file) -> N
     result = run(DISCOVERY_PROFILE=profile_file)
     assert result.exit_code == 2
     assert profile_file in result.stderr
+
+
+def test_status_hints_at_starting_a_local_daemon_that_refuses():
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        result = run_cli("status", "--server", f"127.0.0.1:{closed.getsockname()[1]}", code=1)
+
+    assert "`systemctl start discovery`" in result.stderr

@@ -124,7 +124,6 @@ def test_old_server_is_named_as_the_cause(server, cli):
     [
         ((), {}, "db.shop --to blog"),
         (("staging--shop/db", "staging--blog/web"), {}, "db.shop --to blog"),
-        (("shop/db", "host"), {}, "db.shop --to '*'"),
         (("production--shop/db", "staging--blog/web"), {}, None),
         (("shop/db", "hidden"), {}, None),
         (("/",), {"address": "10.210.1.9"}, None),
@@ -140,6 +139,17 @@ def test_only_a_current_refusal_that_an_opening_ends_gets_the_command(server, cl
     commands = [line.split("`")[1] for line in cli("calls").stderr.splitlines() if line.startswith("hint")]
 
     assert commands == ([f"discovery overlay open {opening}"] if opening else [])
+
+
+@pytest.mark.parametrize("caller", ["host", "container"])
+def test_refused_caller_outside_the_projects_gets_no_opening(server, cli, caller):
+    server.respond_with(answer(call(caller=caller, reasons={"private": 1})))
+
+    stderr = cli("calls").stderr
+
+    assert "overlay open" not in stderr
+    assert "`discovery explain shop/db --from CALLER`" in stderr
+    assert "discovery.port" in stderr
 
 
 def drain(server, cli, *responses, flags=()):
@@ -245,6 +255,7 @@ INSTANCES = [
         ("db.shop *", call(caller="host", hosts=["n1"]), False),
         ("db.shop *", call(caller="monitoring/probe"), False),  # it has an opening of its own
         ("db.shop blog", call(caller="wiki/web"), False),
+        ("db.shop blog", call(reasons={"no_instance": 1100}), False),
         ("db.shop blog", call("shop/api"), False),
         ("shop blog", call("shop/web"), False),
         ("shop blog", call("shop/cart"), False),
