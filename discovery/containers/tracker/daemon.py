@@ -31,7 +31,8 @@ class Daemon:
         greeting: the first one. The process starts from it.
         on_greeting: called for each one with the same settings, as after a restart of the daemon.
         is_greeted: whether such a daemon is connected now.
-        is_answering: whether it serves DNS now. ``on_answering`` is called when that changes.
+        is_answering: what it has last said about its DNS, or ``None`` if it is gone without a word or has yet to say.
+            ``on_answering`` is called when that changes.
     """
 
     def __init__(self, directory: Path, on_new_settings: Callable[[], None]) -> None:
@@ -43,12 +44,12 @@ class Daemon:
         self._on_new_settings = on_new_settings
         self.on_greeting: Callable[[], None] = lambda: None
         self.is_greeted = False
-        self.is_answering = False
+        self.is_answering: bool | None = None
         self.on_answering: Callable[[], None] = lambda: None
         self.link.on(Greeting, self._greeted)
         self.link.on(Answering, lambda _: self.set_answering(True))
 
-    def set_answering(self, is_answering: bool) -> None:
+    def set_answering(self, is_answering: bool | None) -> None:
         """Note whether it serves DNS."""
         if is_answering != self.is_answering:
             self.is_answering = is_answering
@@ -77,7 +78,8 @@ class Daemon:
                 logger.warning(
                     "cannot reach the daemon; start it or, if it is an older release, run: discovery upgrade"
                 )
-            self.set_answering(False)
+            if self.is_answering:
+                self.set_answering(None)
             # These two say how things are now, so a daemon that returns must not get old ones.
             self.is_greeted = False
             self.link.withdraw(Status)

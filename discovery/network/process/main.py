@@ -311,7 +311,8 @@ class Overlay:
         rules, balancing = self._planner.plan(wanted, tunnel, state, targets_by_address, dead_peers, time.time())
         own_sources = self._own_sources(tunnel, [(containers[id], address) for id, address in active.items()], bridges)
         if tunnel.own.address in self._name_servers:
-            self._stand_in.offer(stand_in.candidates(tunnel, self._membership.saved.value.cluster.hosts))
+            candidates = stand_in.candidates(tunnel, self._membership.saved.value.cluster.hosts)
+            self._stand_in.offer(candidates, tunnel.own.address)
         plan = KernelPlan(
             tunnel,
             targets_by_address,

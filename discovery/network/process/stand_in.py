@@ -56,12 +56,14 @@ class StandIn:
         self.address = ""
         self._daemon = daemon
         self._on_change = on_change
+        self._own = ""
         self._candidates: Sequence[str] = ()
         self._woken = asyncio.Event()
         daemon.on_answering = self._woken.set
 
-    def offer(self, addresses: Sequence[str]) -> None:
-        """Take the result of :func:`candidates`."""
+    def offer(self, addresses: Sequence[str], own: str = "") -> None:
+        """Take the result of :func:`candidates`, and the address of this host's name server."""
+        self._own = own
         if addresses != self._candidates:
             self._candidates = addresses
             self._woken.set()
@@ -78,6 +80,10 @@ class StandIn:
             await wait_for_event(self._woken, None if self._daemon.is_answering else CHECK_INTERVAL_S)
 
     async def _find(self) -> str:
+        # The workers outlast the process at the other end of the link, and know more than any stand-in.
+        may_answer = self._daemon.is_answering is None and not self.address
+        if self._candidates and may_answer and await asyncio.to_thread(answers, self._own):
+            return ""
         for address in self._candidates:
             if not self._daemon.is_answering and await asyncio.to_thread(answers, address):
                 return "" if self._daemon.is_answering else address

@@ -285,6 +285,26 @@ async def test_other_host_answers_the_queries_only_while_the_daemon_does_not(hos
     await wait_for("")
 
 
+async def test_workers_that_answer_keep_their_queries_unless_the_daemon_says_that_it_stops(host, monkeypatch):
+    """In an upgrade, the old workers serve while the process starts. A stand-in would know less than they do."""
+    asked = []
+
+    def answers(address):
+        asked.append(address)
+        return True
+
+    monkeypatch.setattr(stand_in, "answers", answers)
+    monkeypatch.setattr(stand_in, "CHECK_INTERVAL_S", 0.01)
+    host.set_hosts(OWN, OverlayHost("n2", "10.0.0.2", "10.210.2.0/24"))
+    host.start(dns_listen=(f"{OWN.address}:53",))
+
+    await until(lambda: len(asked) > 3)
+    assert {plan.stand_in for plan in host.kernel.plans} == {""}
+
+    host.daemon.link.send(Bye())
+    await until(lambda: host.kernel.plans[-1].stand_in == "10.210.2.1")
+
+
 async def test_unchanged_status_shows_that_the_process_lives(host, monkeypatch):
     monkeypatch.setattr(tracker, "REPORT_INTERVAL_S", 0.005)
     host.start()

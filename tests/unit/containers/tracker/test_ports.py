@@ -22,7 +22,9 @@ def listener(address, port=80, queued=1):
 
 
 def watch_of(ports, failing=(), on_change=lambda _: None, is_compose_service=False):
-    claims = [Claim(WEB, "c", "web", "", {}, "ready", tcp_ports=ports or (), serves_any_port=is_compose_service or not ports)]
+    claims = [
+        Claim(WEB, "c", "web", "", {}, "ready", tcp_ports=ports or (), serves_any_port=is_compose_service or not ports)
+    ]
     return ContainerPorts(lambda: [(os.getpid(), claims)], lambda: failing, on_change)
 
 
