@@ -168,6 +168,7 @@ UNMEASURED: Final = {
     "snapshot": "returns everything",
     "feed": "returns everything",
     **dict.fromkeys(("consul_snapshot", "consul_catalog_nodes", "eureka_apps"), "returns everything"),
+    "consul_traefik": "needs a container host, and returns all containers with Traefik labels",
     "consul_session_info": "reads one key",
     "consul_coordinate_node": "always responds with 404",
     **dict.fromkeys(("identity", "join_ca"), "needs a CA, and reads no instances"),

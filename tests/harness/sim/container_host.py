@@ -17,7 +17,9 @@ from discovery.containers.linux.pidfd import ProcessGone
 from discovery.containers.model.container import Container, EngineNetwork, parse_inspection
 from discovery.containers.model.releases import Release
 from discovery.containers.tracker.engine import Event, Summary
+from discovery.network.kernel.call_counts import Readings
 from discovery.network.kernel.control import TIMEOUT_S
+from discovery.network.model.calls import Call
 from discovery.network.model.host import INTERFACE, HostState, Link
 from discovery.network.model.plan import KernelPlan, destinations
 from harness.containers.samples import inspection
@@ -237,6 +239,8 @@ class SimKernel:
 
     dropped_calls = 0
     service_error = ""
+    has_new_calls = False
+    readings = Readings()
 
     def __init__(self, engine: SimEngine) -> None:
         self.failure: type[OSError] | None = None
@@ -286,6 +290,9 @@ class SimKernel:
 
     def poll(self) -> bool:
         return False
+
+    def read_calls(self) -> tuple[dict[Call, int], dict[Call, int]]:
+        return {}, {}
 
     def missing_program(self) -> None:
         return None

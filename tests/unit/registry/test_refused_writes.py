@@ -106,6 +106,7 @@ REQUESTS = [
     ("POST", "/api/v1/agents/e1/checks", {"renewals": [["default", "web", "i1", 0]]}),
     ("POST", "/api/v1/agents/e1/corrections", {"action": "remove", "name": ["service", "web"], "history": "h1"}),
     ("POST", "/api/v1/agents/e1/calls", {"run": "a", "since": 0, "sequence": 0}),
+    ("POST", "/api/v1/traefik", {"containers": []}),
     ("POST", "/api/v1/agents/e1/ports", {"ports": []}),
     ("POST", "/api/v1/agents/e1/vouchers", None),
     ("PUT", "/api/v1/agents/e1/overlay", {"range": "10.210.0.0/16"}),
