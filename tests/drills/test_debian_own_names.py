@@ -76,22 +76,30 @@ def test_server_binds_to_its_host_name_or_bare_name_but_not_to_a_name_of_the_clu
         assert eventually(lambda ping=ping: node.output(ping), TIMEOUT_S, name).strip() == "PONG"
 
 
-def test_health_check_of_a_qualified_name_passes_after_the_command_that_explain_prints(hosts):
+def is_healthy(host, container):
+    return host.output(f"docker inspect -f '{{{{.State.Health.Status}}}}' {container}").strip() == "healthy"
+
+
+def test_health_check_of_its_own_name_passes_in_a_project(hosts):
     node, _ = hosts
 
     def checking(name):
         return {"image": MUSL, "healthcheck": {"test": f"wget -qO- http://{name}/", "interval": "1s"}}
 
-    def is_healthy(service):
-        return node.output(f"docker inspect -f '{{{{.State.Health.Status}}}}' checks-{service}-1").strip() == "healthy"
-
     compose_up(node, "checks", {"bare": checking("bare"), "web": checking("web.checks")})
-    eventually(lambda: is_healthy("bare"), TIMEOUT_S)
-    remedy = wait_for_finding(node, "web.checks", "not_ready")["remedy"]
+
+    eventually(lambda: is_healthy(node, "checks-bare-1") and is_healthy(node, "checks-web-1"), TIMEOUT_S)
+
+
+def test_health_check_of_its_own_name_passes_outside_a_project_after_the_command_that_explain_prints(hosts):
+    node, _ = hosts
+    check = "--health-cmd 'wget -qO- http://vain.default/' --health-interval 1s"
+    node.output(f"docker run -d --name v1 -l discovery.service=vain -l discovery.port=80 {check} {MUSL}")
+    remedy = wait_for_finding(node, "vain", "not_ready")["remedy"]
 
     node.output(remedy.rpartition("run: ")[2])
 
-    eventually(lambda: is_healthy("web"), TIMEOUT_S)
+    eventually(lambda: is_healthy(node, "v1"), TIMEOUT_S)
 
 
 def test_explain_agrees_with_the_calls_before_and_after_an_opening(hosts):
@@ -109,7 +117,7 @@ def test_explain_agrees_with_the_calls_before_and_after_an_opening(hosts):
     wait_for_finding(node, "vault.shop --from web.blog", "internal_network")
     remedy = wait_for_finding(node, "db.shop --from web.blog", "private")["remedy"]
     assert not is_answered()
-    [example] = code_blocks("guides/explain.md", "Calls to a private project", "console")
+    example, _ = code_blocks("guides/explain.md", "Calls to a private project", "console")
     command, verdict = example.strip().removeprefix("$ ").splitlines()
     assert node.shell(command).stdout.splitlines()[0] == verdict
     assert explain(node, "db.shop:80 --from n2")["call"]["may_call"] is False
