@@ -139,7 +139,7 @@ class TestTwoHosts:
         self.check_calls(hosts)
         self.check_calls_between_networks(hosts)
 
-    def test_second_name_server_answers(self, hosts):
+    def test_stand_in_answers(self, hosts):
         _, second = hosts
         second.output("systemctl stop discovery")
         try:
