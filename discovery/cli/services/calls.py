@@ -44,8 +44,12 @@ def calls(service: str | None, namespace: str, as_json: bool, client: http.Clien
         output.print_json(body)
         return
 
-    scope = target or only_namespace
-    click.echo(callers.table(rows) if rows else f"no call {f'to {scope} ' if scope else ''}has been counted")
+    if rows:
+        click.echo(callers.table(rows))
+    elif scope := target or only_namespace:
+        click.echo(f"no call to {scope} has been counted")
+    else:
+        click.echo("no call has been counted")
     callers.warn_of_gaps(body)
     output.note(f"note: {UNSEEN}")
     now_ms = time.time() * 1000
