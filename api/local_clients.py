@@ -126,12 +126,12 @@ def _require_waiting_client(host: Host, call: Call) -> None:
 
 def _may_speak_for(host: Host, call: Call, name: Name) -> bool:
     """Return whether a client is local, and the cluster would let it change a recorded entry."""
-    slot = host.record.slot(name)
-    entry = slot.declared or slot.copy
-    if entry is None or not _is_local(call) or offline_writes.lacks_token(host, call, slot):
+    row = host.record.row(name)
+    entry = row.declared or row.copy
+    if entry is None or not _is_local(call) or offline_writes.lacks_token(host, call, row):
         return False
     access = offline_writes.verified_access(host, call)
-    if access is None and slot.proof.has_token(request_token(call)) and not slot.proof.saved:
+    if access is None and row.proof.has_token(request_token(call)) and not row.proof.saved:
         access = call.access  # the cluster has accepted this token, although the edge's store does not have it
     return access is not None and offline_writes.may_change(access, entry)
 
@@ -234,7 +234,7 @@ async def _accept_saved(host: Host, call: Call) -> web.StreamResponse:
 
 async def _register(host: Host, handler: Handler, call: Call, name: Name) -> web.StreamResponse:
     started_s = host.clock()
-    if name in host.record.unsettled and host.record.slots[name].is_withdrawn:
+    if name in host.record.unsettled and host.record.rows[name].is_withdrawn:
         await client_requests.finish_removal(host, name)
     async with client_requests.requesting(host, name):
         response = await handler(call)
@@ -277,10 +277,10 @@ async def _register_instances(host: Host, handler: Handler, call: Call) -> web.S
 
 async def _report(verb: str, host: Host, handler: Handler, call: Call) -> web.StreamResponse:
     id, started_s = call.parameters["id"], host.clock()
-    slot = host.record.with_ttl_check(id)
-    if slot is None or not _is_local(call):
+    row = host.record.with_ttl_check(id)
+    if row is None or not _is_local(call):
         return await handler(call)
-    name = slot.name
+    name = row.name
     try:
         request = ConsulRequest(call)
         body = await _read_body(call) if verb == "update" else b""
@@ -303,7 +303,7 @@ async def _report(verb: str, host: Host, handler: Handler, call: Call) -> web.St
         await host.outage.wait()
         return show_if_stale()
 
-    accepts_alone = client_requests.must_queue(host, host.record.slot(name)) and _may_speak_for(host, call, name)
+    accepts_alone = client_requests.must_queue(host, host.record.row(name)) and _may_speak_for(host, call, name)
     if not accepts_alone:
         saving = contextlib.nullcontext() if status == "passing" else host.saver.saving()
         async with saving, client_requests.requesting(host, name):
@@ -347,8 +347,8 @@ async def _set_maintenance(host: Host, handler: Handler, call: Call) -> web.Stre
 
 async def _deregister_service(host: Host, handler: Handler, call: Call) -> web.StreamResponse:
     name = Name("service", call.parameters["id"])
-    slot = host.record.slot(name)
-    is_from_file = slot.entry is not None and slot.entry.is_from_file
+    row = host.record.row(name)
+    is_from_file = row.entry is not None and row.entry.is_from_file
     if "mirror" in call.raw_query or not _is_local(call) or is_from_file:
         return await handler(call)
     started_s = host.clock()
@@ -358,7 +358,7 @@ async def _deregister_service(host: Host, handler: Handler, call: Call) -> web.S
         client_requests.withdraw(host, name, request_token(call), started_s)
 
     def may_withdraw(*, is_outage: bool) -> bool:
-        current = host.record.slot(name)
+        current = host.record.row(name)
         was_removed = is_outage and current.created > 0 and not current.is_awaited
         is_repetition = current.entry is None and (current.is_withdrawn or was_removed)
         if is_repetition and current.copy is None:
@@ -372,7 +372,7 @@ async def _deregister_service(host: Host, handler: Handler, call: Call) -> web.S
     if not (host.is_cut_off and may_withdraw(is_outage=True)):
         async with client_requests.requesting(host, name):
             response = await _until_outage(host, handler, call, withdraw_in_outage)
-        current = host.record.slot(name)
+        current = host.record.row(name)
         is_still_shown = host.is_stale and current.entry is not None
         if response.status < 300 and (current.is_owed or is_still_shown):
             withdraw()
@@ -412,7 +412,7 @@ async def _hide_exited_container(host: Host, handler: Handler, call: Call) -> we
     """Take a container out of the host's DNS as soon as the holder of its lease asks for its removal."""
     location = _location(call)
     name = Name.of_instance(*location)
-    if not (host.record.slot(name).is_container and _may_speak_for(host, call, name)):
+    if not (host.record.row(name).is_container and _may_speak_for(host, call, name)):
         return await handler(call)
     with host.publisher.removing_container(location, call.lease_option()):
         return await handler(call)

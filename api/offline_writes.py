@@ -22,7 +22,7 @@ from discovery.access.acl import Access, AccessTarget
 from discovery.agent import client_requests, commands
 from discovery.agent.entries import Entry, Name
 from discovery.agent.host import Host
-from discovery.agent.slot import Slot
+from discovery.agent.row import Row
 from discovery.agent.slow_requests import IfSlow
 from discovery.api.auth import CONSUL_PREFIX, request_token
 from discovery.api.http import problem
@@ -71,8 +71,8 @@ class Write(NamedTuple):
 
 
 class _Declared(NamedTuple):
-    before: Slot
-    after: Slot
+    before: Row
+    after: Row
     is_removal: bool
 
 
@@ -271,10 +271,10 @@ def verified_access(host: Host, call: Call) -> Access | None:
     return call.access if host.proofs.needs_no_token and not has_expired else None
 
 
-def lacks_token(host: Host, call: Call, slot: Slot) -> bool:
+def lacks_token(host: Host, call: Call, row: Row) -> bool:
     """Return whether an edge's client has no token, although the cluster may need one for this entry."""
     is_anonymous = host.is_edge and not request_token(call)
-    return is_anonymous and not slot.is_vacant and not host.proofs.is_open(slot.entry_proof)
+    return is_anonymous and not row.is_vacant and not host.proofs.is_open(row.entry_proof)
 
 
 def may_change(access: Access, entry: Entry) -> bool:

@@ -22,7 +22,7 @@ from discovery.agent.entries import Location, Name
 from discovery.agent.host import Host
 from discovery.agent.permission import Proof
 from discovery.agent.results import Source
-from discovery.agent.slot import Slot
+from discovery.agent.row import Row
 from discovery.agent.turns import Request
 from discovery.errors import NotApplied, RegistryError
 from discovery.traffic.health import CheckStatus
@@ -67,13 +67,13 @@ def vouch(host: Host, name: Name, token: str, *, is_own_client: bool) -> None:
 
     A valid proof stays if the client may be an operator, or if an undelivered registration depends on it.
     """
-    slot = host.record.slots.get(name)
-    if slot is None or slot.entry is None or slot.entry_proof.has_token(token):
+    row = host.record.rows.get(name)
+    if row is None or row.entry is None or row.entry_proof.has_token(token):
         return
     proof = host.proofs.of(token)
-    may_replace = (is_own_client and slot.declared is None) or not host.proofs.is_valid(slot.entry_proof)
-    if may_replace and proof is not slot.entry_proof:
-        host.record.put(replace(slot, proof=proof) if slot.declared is None else replace(slot, write_proof=proof))
+    may_replace = (is_own_client and row.declared is None) or not host.proofs.is_valid(row.entry_proof)
+    if may_replace and proof is not row.entry_proof:
+        host.record.put(replace(row, proof=proof) if row.declared is None else replace(row, write_proof=proof))
         host.changed()
 
 
@@ -90,9 +90,9 @@ async def registered(host: Host, names: Iterable[Name], token: str, sent_s: floa
     is_stale = not record.in_contact and host.is_stale
     must_save = host.is_edge
     for name in names:
-        if name in record.slots or record.has_room:
+        if name in record.rows or record.has_room:
             record.registered(name, host.proofs.of(token), sent_s, situation, is_stale=is_stale)
-            entry = record.slot(name).entry
+            entry = record.row(name).entry
             if entry is not None and situation.store.token_table and not entry.is_renewed_by_client:
                 must_save = True
     host.changed()
@@ -107,9 +107,9 @@ def deregistered(host: Host, name: Name, *, is_unanswered: bool) -> None:
     Args:
         is_unanswered: the request was sent before the agent noticed an outage, and may have been committed.
     """
-    if (slot := host.record.slots.get(name)) is not None:
-        own_removal = slot.own_removal or ("unanswered" if is_unanswered else "")
-        host.record.put(replace(slot, is_stopped=True, undo=None, own_removal=own_removal))
+    if (row := host.record.rows.get(name)) is not None:
+        own_removal = row.own_removal or ("unanswered" if is_unanswered else "")
+        host.record.put(replace(row, is_stopped=True, undo=None, own_removal=own_removal))
         host.changed()
 
 
@@ -120,9 +120,9 @@ def removal_accepted(host: Host, name: Name, *, keeps_stop: bool) -> None:
         keeps_stop: the request named no lease. If the instance had expired, its loss has yet to be taken back.
     """
     record = host.record
-    slot = record.slot(name)
-    if slot.is_owed:
-        record.put(replace(slot, own_removal="sent", stop=slot.stop if keeps_stop else None))
+    row = record.row(name)
+    if row.is_owed:
+        record.put(replace(row, own_removal="sent", stop=row.stop if keeps_stop else None))
         record.refresh(name, host.situation())
         host.publisher.publish()
 
@@ -130,14 +130,14 @@ def removal_accepted(host: Host, name: Name, *, keeps_stop: bool) -> None:
 def write_answered(host: Host, name: Name, sent_s: float, *, is_removal: bool, is_accepted: bool) -> None:
     """End what a request has asked the host for, because the cluster has refused it, or has accepted its entry."""
     record = host.record
-    slot = record.slot(name)
+    row = record.row(name)
     situation = host.situation()
-    if not slot.is_owed or slot.changed_s != sent_s:
+    if not row.is_owed or row.changed_s != sent_s:
         return
     if not is_accepted:
-        record.put(transitions.unwritten(slot, situation) if is_removal else transitions.undeclared(slot, situation))
+        record.put(transitions.unwritten(row, situation) if is_removal else transitions.undeclared(row, situation))
     elif not host.is_lagging_edge:  # otherwise the store does not show it yet
-        record.put(transitions.concluded(slot, situation))
+        record.put(transitions.concluded(row, situation))
         record.refresh(name, situation)
     host.publisher.publish()
 
@@ -145,7 +145,7 @@ def write_answered(host: Host, name: Name, sent_s: float, *, is_removal: bool, i
 # Writes that the host takes in place of the cluster
 
 
-def declare(host: Host, before: Slot, after: Slot, proof: Proof, sent_s: float) -> bool:
+def declare(host: Host, before: Row, after: Row, proof: Proof, sent_s: float) -> bool:
     """Record a write that :mod:`.commands` has worked out, and return whether it counts. Then call :func:`show`."""
     if host.is_duplicate() or not _takes(host, before, after, sent_s):
         return False
@@ -153,7 +153,7 @@ def declare(host: Host, before: Slot, after: Slot, proof: Proof, sent_s: float) 
     return True
 
 
-def _takes(host: Host, before: Slot, after: Slot, sent_s: float) -> bool:
+def _takes(host: Host, before: Row, after: Row, sent_s: float) -> bool:
     """Return whether a write may count. A stop or a status adds no address, so it has fewer conditions."""
     is_stop = after.declared is None
     adds_nothing = is_stop or after.is_status
@@ -161,7 +161,7 @@ def _takes(host: Host, before: Slot, after: Slot, sent_s: float) -> bool:
         return False
     if before.is_owed:
         return sent_s >= before.changed_s
-    if not is_stop and host.record.slot(before.name).is_vacant and not host.record.has_room:
+    if not is_stop and host.record.row(before.name).is_vacant and not host.record.has_room:
         return False
     if not adds_nothing:
         return host.is_cut_off
@@ -192,44 +192,44 @@ async def finish_removal(host: Host, name: Name) -> None:
 
     Call this before registering the entry again, so that the two reach the registry in the client's order.
     """
-    await _wait(host, lambda: not host.record.slot(name).is_withdrawn)
-    if host.record.slot(name).is_withdrawn:
+    await _wait(host, lambda: not host.record.row(name).is_withdrawn)
+    if host.record.row(name).is_withdrawn:
         raise NotApplied(f"this agent has not delivered the earlier deregistration of {name} yet; retry")
 
 
 async def finish_delivery(host: Host, name: Name) -> None:
     """Wait until the registry has all that the host has accepted for an entry. Raises NotApplied."""
-    await _wait_for_correction(host, name, lambda: not host.record.slot(name).is_owed)
-    if host.record.slot(name).is_owed:
+    await _wait_for_correction(host, name, lambda: not host.record.row(name).is_owed)
+    if host.record.row(name).is_owed:
         raise NotApplied(f"this agent has not delivered the earlier change of {name} yet; retry")
 
 
 # TTL reports
 
 
-def _is_behind(host: Host, slot: Slot) -> bool:
+def _is_behind(host: Host, row: Row) -> bool:
     """Return whether the registry lacks an entry or an earlier report for it."""
-    if slot.entry is None:
+    if row.entry is None:
         return False
-    is_inherited = slot.history != host.store.history
-    return is_inherited or slot.is_owed or any(result.source == "pending" for result in slot.results.values())
+    is_inherited = row.history != host.store.history
+    return is_inherited or row.is_owed or any(result.source == "pending" for result in row.results.values())
 
 
-def must_queue(host: Host, slot: Slot) -> bool:
+def must_queue(host: Host, row: Row) -> bool:
     """Return whether the agent must accept a TTL report itself, and deliver it later.
 
     That is so if the registry is out of reach, or if the report could overtake a correction of its entry.
     """
-    is_behind = _is_behind(host, slot) and not host.is_lagging_edge  # such an edge sends no corrections
-    return host.is_cut_off or slot.name in host.turns.corrections or is_behind
+    is_behind = _is_behind(host, row) and not host.is_lagging_edge  # such an edge sends no corrections
+    return host.is_cut_off or row.name in host.turns.corrections or is_behind
 
 
 def report(host: Host, id: str, status: CheckStatus, output: str, source: Source, token: str, sent_s: float) -> None:
     """Note a report for a TTL check, which the registry has acknowledged (``host``) or lacks (``pending``)."""
-    if (slot := host.record.with_ttl_check(id)) is None:
+    if (row := host.record.with_ttl_check(id)) is None:
         return
-    host.record.put(transitions.with_result(slot, id, status, output, source, sent_s))
-    vouch(host, slot.name, token, is_own_client=True)
+    host.record.put(transitions.with_result(row, id, status, output, source, sent_s))
+    vouch(host, row.name, token, is_own_client=True)
     if host.record.changed:
         host.publisher.publish()
 
@@ -239,26 +239,26 @@ async def accept_report(host: Host, id: str, status: CheckStatus, output: str, t
 
     Return false if the check no longer exists. Raises OutcomeUnknown if the report is neither delivered nor saved.
     """
-    slot = host.record.with_ttl_check(id)
-    if slot is None:
+    row = host.record.with_ttl_check(id)
+    if row is None:
         return False
 
     def is_delivered() -> bool:
-        return not _is_behind(host, host.record.slot(slot.name))
+        return not _is_behind(host, host.record.row(row.name))
 
     report(host, id, status, output, "pending", token, sent_s)
     version = await show(host)
     if status != "critical" and host.is_cut_off:
-        await _renew_check(host, slot, id)
-    await _wait_for_correction(host, slot.name, lambda: is_delivered() or host.is_cut_off)
+        await _renew_check(host, row, id)
+    await _wait_for_correction(host, row.name, lambda: is_delivered() or host.is_cut_off)
     if not is_delivered():
         host.saver.require_saved(version)
     return host.record.with_ttl_check(id) is not None
 
 
-async def _renew_check(host: Host, slot: Slot, id: str) -> None:
+async def _renew_check(host: Host, row: Row, id: str) -> None:
     """Try to restart the TTL of a check. A node that has lost only its link to the leader can still do that."""
-    checks = () if slot.copy is None else slot.copy.checks
+    checks = () if row.copy is None else row.copy.checks
     if lease := {check.id: check.lease for check in checks}.get(id):
         with contextlib.suppress(RegistryError, TimeoutError):
             async with asyncio.timeout(RENEWAL_WAIT_S):
@@ -270,10 +270,10 @@ async def _renew_check(host: Host, slot: Slot, id: str) -> None:
 
 def renewing(host: Host, name: Name, lease: int, token: str, sent_s: float) -> bool:
     """Note that a client tries to renew a lease. Return whether its instance may be restored."""
-    slot = transitions.renewed(host.record.slot(name), lease, sent_s, host.situation())
-    if slot is None:
+    row = transitions.renewed(host.record.row(name), lease, sent_s, host.situation())
+    if row is None:
         return False
-    host.record.put(slot)
+    host.record.put(row)
     vouch(host, name, token, is_own_client=True)
     host.changed()
     return True
@@ -284,7 +284,7 @@ async def wait_restored(host: Host, location: Location) -> bool:
     name = Name.of_instance(*location)
 
     def is_kept() -> bool:
-        return host.record.slot(name).entry is not None
+        return host.record.row(name).entry is not None
 
     def is_back() -> bool:
         return host.record.in_contact and host.store.instance(*location) is not None

@@ -1,7 +1,7 @@
 """Work out what a command asks of an entry of this host, if the registry is out of reach. No I/O.
 
 For example, a container restarts with another address while its host is cut off. Its tracker deregisters it and
-registers it again, and both requests fail. Its slot (:mod:`.slot`) then has a removal and a declared entry. The host's
+registers it again, and both requests fail. Its row (:mod:`.row`) then has a removal and a declared entry. The host's
 callers see that at once, and the agent delivers it after the cut.
 
 Every API turns its requests into these commands, so one set of rules covers them all.
@@ -17,7 +17,7 @@ from discovery import limits
 from discovery.agent import entries
 from discovery.agent.entries import Entry, Name
 from discovery.agent.results import NATIVE
-from discovery.agent.slot import Slot
+from discovery.agent.row import Row
 from discovery.command import Batch, Deregister, Register, SetStatus
 from discovery.model import Change, Instance, InstanceRecord, KeyRecord
 from discovery.store import Store
@@ -39,8 +39,8 @@ def is_tracked(entry: Entry | None) -> bool:
     return entry is not None and entry.instance is not None and _ENGINE in dict(entry.instance.spec.meta)
 
 
-def after_command(before: Slot, command: InstanceCommand, store: Store) -> Slot | None:
-    """Return a native instance's slot after a command, or ``None`` if only the cluster can decide on that."""
+def after_command(before: Row, command: InstanceCommand, store: Store) -> Row | None:
+    """Return a native instance's row after a command, or ``None`` if only the cluster can decide on that."""
     if isinstance(command, SetStatus):
         return _set_status(before, command)
     committed = None if before.copy is None or before.must_remove else before.copy.instance
@@ -52,7 +52,7 @@ def after_command(before: Slot, command: InstanceCommand, store: Store) -> Slot 
     return _register(before, command, committed, store)
 
 
-def _register(before: Slot, command: Register, committed: InstanceRecord | None, store: Store) -> Slot | None:
+def _register(before: Row, command: Register, committed: InstanceRecord | None, store: Store) -> Row | None:
     spec = holds.own(command.instance)
     settings = store.service(spec.namespace, spec.service)
     ttl_ms = command.ttl_ms
@@ -91,7 +91,7 @@ def _new_record(spec: Instance, revision: int, lease: int = 0) -> InstanceRecord
     return InstanceRecord(spec, lease, create_revision=revision, mod_revision=revision, version=1)
 
 
-def _deregister(before: Slot, command: Deregister) -> Slot | None:
+def _deregister(before: Row, command: Deregister) -> Row | None:
     """Remove the committed instance, the declared one, or both. A lease limits the command to the one that has it."""
     copy = before.copy
     after = before
@@ -109,7 +109,7 @@ def _deregister(before: Slot, command: Deregister) -> Slot | None:
     return replace(after, must_remove=True, stop=stop, is_stopped=True)
 
 
-def _set_status(before: Slot, command: SetStatus) -> Slot | None:
+def _set_status(before: Row, command: SetStatus) -> Row | None:
     """Change the status of an instance for its own client. A request without the lease is an operator's."""
     entry = before.entry
     if entry is None or not 0 != command.holder == entry.lease or command.if_revision is not None:

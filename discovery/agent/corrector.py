@@ -1,4 +1,4 @@
-"""Send the corrections that are due for the slots of a host, and give the slots their outcomes."""
+"""Send the corrections that are due for the rows of a host, and give the rows their outcomes."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from discovery.agent import decisions, entries, transitions
 from discovery.agent.entries import Correction, Name, Outcome
 from discovery.agent.host import Host
 from discovery.agent.permission import Credentials, Proof
-from discovery.agent.slot import NEVER, Situation, Slot
+from discovery.agent.row import NEVER, Row, Situation
 from discovery.agent.transport import REFUSAL_RETRY_S, Transport, send_all
 from discovery.consul.fields import ConsulError
 from discovery.errors import ClientError, Forbidden, Unauthorized
@@ -63,27 +63,27 @@ class Corrector:
         Call this before the agent registers, because its return could put those services back into DNS.
         """
         history = self._transport.store.history
-        slots = [slot for slot in self._record.unsettled.values() if slot.is_withdrawn and slot.history == history]
-        await send_all(slots, lambda slot: 0, self._send_removal)
+        rows = [row for row in self._record.unsettled.values() if row.is_withdrawn and row.history == history]
+        await send_all(rows, lambda row: 0, self._send_removal)
 
     def _review(self, situation: Situation) -> Iterator[tuple[_Phase, Name]]:
-        """Yield the slots for which a correction is due, and end the doubts that need none."""
+        """Yield the rows for which a correction is due, and end the doubts that need none."""
         record = self._record
         record.refill(situation)
         if not record.unsettled:
             self._over_quota.clear()
             return
         node_checks = record.node_checks(situation.store)
-        for slot in list(record.unsettled.values()):
-            stored = entries.read(situation.store, record.agent, slot.name)
-            correction = decisions.due(slot, stored, situation)
+        for row in list(record.unsettled.values()):
+            stored = entries.read(situation.store, record.agent, row.name)
+            correction = decisions.due(row, stored, situation)
             if correction is None:
-                record.put(transitions.reviewed(slot, stored, node_checks, situation))
-            elif situation.now >= self._over_quota.get(slot.name, NEVER):
-                yield _Phase(_ACTIONS.index(correction.action), not correction.entry.is_renewed_by_client), slot.name
+                record.put(transitions.reviewed(row, stored, node_checks, situation))
+            elif situation.now >= self._over_quota.get(row.name, NEVER):
+                yield _Phase(_ACTIONS.index(correction.action), not correction.entry.is_renewed_by_client), row.name
 
     def _waiting_first(self, due: list[tuple[_Phase, Name]]) -> Iterator[tuple[_Phase, Name]]:
-        """Yield the due slots, and between them each one whose client has meanwhile shown that it is alive."""
+        """Yield the due rows, and between them each one whose client has meanwhile shown that it is alive."""
         awaited = self._host.awaited
         for each in due:
             yield each
@@ -94,43 +94,43 @@ class Corrector:
         situation = self._host.situation()
         if not situation.in_contact:
             return
-        slot = self._record.slot(name)
+        row = self._record.row(name)
         stored = entries.read(situation.store, situation.agent, name)
-        if (correction := decisions.due(slot, stored, situation)) is not None:
-            await self._correct(slot, correction)
+        if (correction := decisions.due(row, stored, situation)) is not None:
+            await self._correct(row, correction)
 
-    async def _send_removal(self, planned: Slot) -> None:
-        slot = self._record.slot(planned.name)
-        if slot.is_withdrawn:
-            await self._correct(slot, Correction("remove", slot.name, slot.history, slot.created))
+    async def _send_removal(self, planned: Row) -> None:
+        row = self._record.row(planned.name)
+        if row.is_withdrawn:
+            await self._correct(row, Correction("remove", row.name, row.history, row.created))
 
-    async def _correct(self, slot: Slot, correction: Correction) -> None:
+    async def _correct(self, row: Row, correction: Correction) -> None:
         """Send a correction. After a refusal the agent gives up the entry, so that its client learns of the loss."""
         host = self._host
         record = self._record
-        name = slot.name
+        name = row.name
         if host.turns.is_busy(name):
             return
         with host.turns.correcting(name):
             sent_s = host.situation().now
-            record.put(transitions.sending(record.slot(name), correction, is_stale=host.is_stale))
-            outcome = await self._try(slot, correction)
+            record.put(transitions.sending(record.row(name), correction, is_stale=host.is_stale))
+            outcome = await self._try(row, correction)
             situation = host.situation()
             if outcome not in ("changed", "full") and correction.history == situation.store.history:
-                record.put(transitions.corrected(record.slot(name), slot, correction, outcome, sent_s, situation))
+                record.put(transitions.corrected(record.row(name), row, correction, outcome, sent_s, situation))
             record.refresh(name, situation)
             host.changed()
         if outcome == "full":
             host.dropped.add(name, "a quota is exhausted", sent_s)
             self._over_quota[name] = sent_s + REFUSAL_RETRY_S
-        elif outcome == "gone" and slot.declared is not None:
+        elif outcome == "gone" and row.declared is not None:
             host.dropped.add(name, "somebody has deregistered it during the outage", sent_s)
         elif outcome == "done" and correction.action in ("restore", "remove"):
             logger.info("%s %s to match this host", "restored" if correction.action == "restore" else "removed", name)
 
-    async def _try(self, slot: Slot, correction: Correction) -> Outcome | None:
+    async def _try(self, row: Row, correction: Correction) -> Outcome | None:
         """Return the outcome of a correction, or ``None`` if the cluster refuses it."""
-        proof = self._host.proofs.or_default(slot.write_proof if correction.is_declared else slot.proof)
+        proof = self._host.proofs.or_default(row.write_proof if correction.is_declared else row.proof)
         try:
             return await self._send(correction, _credentials(correction, proof))
         except ConsulError as error:
@@ -138,10 +138,10 @@ class Corrector:
         except ClientError as error:
             reason = _NO_PROOF if isinstance(error, Forbidden) and not proof.is_usable else error.detail
         logger.warning(
-            "correction refused, leaving it to the client: cannot %s %s: %s", correction.action, slot.name, reason
+            "correction refused, leaving it to the client: cannot %s %s: %s", correction.action, row.name, reason
         )
         if correction.action != "hold":  # even then, the cluster puts back the holds that keep traffic away
-            self._host.dropped.add(slot.name, reason, self._host.clock())
+            self._host.dropped.add(row.name, reason, self._host.clock())
         return None
 
     async def _send(self, correction: Correction, credentials: list[Credentials]) -> Outcome:

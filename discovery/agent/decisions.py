@@ -1,4 +1,4 @@
-"""Say what follows from a slot (:mod:`.slot`): what the host's callers see, and what is due to the registry. No I/O."""
+"""Say what follows from a row (:mod:`.row`): what the host's callers see, and what is due to the registry. No I/O."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from discovery.agent import entries, results
 from discovery.agent.entries import Correction, Entry, Location
-from discovery.agent.slot import Situation, Slot
+from discovery.agent.row import Row, Situation
 from discovery.agent.transitions import REPEAT_S
 from discovery.reserved_keys.consul_records import UNPROVEN, CheckRecord
 from discovery.store import Store
@@ -23,31 +23,31 @@ class Shown(NamedTuple):
     entry: Entry | None = None
 
 
-def shown(slot: Slot, node_checks: Sequence[CheckRecord], situation: Situation, *, is_store_behind: bool) -> Shown:
-    """Return what the host's callers see of a doubted slot.
+def shown(row: Row, node_checks: Sequence[CheckRecord], situation: Situation, *, is_store_behind: bool) -> Shown:
+    """Return what the host's callers see of a doubted row.
 
     Args:
-        is_store_behind: the store is older than the slot, as after a crash until it has caught up.
+        is_store_behind: the store is older than the row, as after a crash until it has caught up.
     """
     store = situation.store
-    entry = slot.entry
-    if slot.is_owed or slot.is_distrusted:
-        hidden = None if _is_foreign(store, slot.location, situation.agent) else slot.location
+    entry = row.entry
+    if row.is_owed or row.is_distrusted:
+        hidden = None if _is_foreign(store, row.location, situation.agent) else row.location
     else:
-        hidden = _remnant(slot, situation) if entry is None else None
-    if entry is None or entry.location is None or slot.is_distrusted:
+        hidden = _remnant(row, situation) if entry is None else None
+    if entry is None or entry.location is None or row.is_distrusted:
         return Shown(hidden)
 
     # The heartbeats of a registered instance may go to another agent.
-    is_registered = slot.is_status or (is_store_behind and not slot.is_owed and store.instance(*entry.location))
-    if entry.is_renewed_by_client and not slot.is_served and not is_registered:
+    is_registered = row.is_status or (is_store_behind and not row.is_owed and store.instance(*entry.location))
+    if entry.is_renewed_by_client and not row.is_served and not is_registered:
         return Shown(hidden)
-    entry = results.applied(entry, slot.results, node_checks)
-    if slot.declared is None:
+    entry = results.applied(entry, row.results, node_checks)
+    if row.declared is None:
         return Shown(hidden, entry)
     if _is_foreign(store, entry.location, situation.agent):
         return Shown(hidden)
-    return Shown(hidden, _with_holds(entry, store, is_restart=slot.follows_removal and slot.is_new_process))
+    return Shown(hidden, _with_holds(entry, store, is_restart=row.follows_removal and row.is_new_process))
 
 
 def _is_foreign(store: Store, location: Location | None, agent: str) -> bool:
@@ -56,10 +56,10 @@ def _is_foreign(store: Store, location: Location | None, agent: str) -> bool:
     return stored is not None and agent not in (stored.spec.host, stored.spec.node)
 
 
-def _remnant(slot: Slot, situation: Situation) -> Location | None:
+def _remnant(row: Row, situation: Situation) -> Location | None:
     """Return where the store still has an entry that the host has removed, because it lags or was restored."""
-    stored = entries.read(situation.store, situation.agent, slot.name)
-    if stored is not None and stored.belongs_to(situation.agent) and slot.is_remnant(stored, situation.store):
+    stored = entries.read(situation.store, situation.agent, row.name)
+    if stored is not None and stored.belongs_to(situation.agent) and row.is_remnant(stored, situation.store):
         return stored.location
     return None
 
@@ -79,39 +79,39 @@ def _with_holds(entry: Entry, store: Store, *, is_restart: bool) -> Entry:
     return replace(entry, instance=replace(entry.instance, spec=spec))
 
 
-def is_served_dead(slot: Slot, node_checks: Sequence[CheckRecord], store: Store) -> bool:
+def is_served_dead(row: Row, node_checks: Sequence[CheckRecord], store: Store) -> bool:
     """Return whether the registry serves a copy that is dead, and that depends on the agent's lease."""
-    copy = slot.copy
+    copy = row.copy
     if copy is None or copy.location is None or copy.is_renewed_by_client:
         return False
     stored = store.instance(*copy.location)
     if stored is None or stored.spec.status != "ready":
         return False
-    return slot.must_remove or (
-        slot.declared is None and results.applied(copy, slot.results, node_checks).status != "ready"
+    return row.must_remove or (
+        row.declared is None and results.applied(copy, row.results, node_checks).status != "ready"
     )
 
 
-def due(slot: Slot, stored: Entry | None, situation: Situation) -> Correction | None:
-    """Return the next correction for a slot. The agent must be in contact."""
+def due(row: Row, stored: Entry | None, situation: Situation) -> Correction | None:
+    """Return the next correction for a row. The agent must be in contact."""
     history = situation.store.history
-    step = Correction("restore", slot.name, history, 0 if stored is None else stored.created)
-    if slot.lost_hold is not None:
-        return replace(step, action="hold", entry=slot.lost_hold, is_inherited=True)
-    if slot.must_remove:
-        return _removal(slot, stored, replace(step, action="remove"))
-    if slot.declared is not None:
-        return _delivery(slot, slot.declared, stored, step, situation)
-    if slot.copy is None:
+    step = Correction("restore", row.name, history, 0 if stored is None else stored.created)
+    if row.lost_hold is not None:
+        return replace(step, action="hold", entry=row.lost_hold, is_inherited=True)
+    if row.must_remove:
+        return _removal(row, stored, replace(step, action="remove"))
+    if row.declared is not None:
+        return _delivery(row, row.declared, stored, step, situation)
+    if row.copy is None:
         return None
 
-    is_inherited = slot.history != history
+    is_inherited = row.history != history
     if stored is not None and not is_inherited:
-        reports = _reports(slot, slot.copy)
+        reports = _reports(row, row.copy)
         return replace(step, action="report", entry=Entry(checks=reports)) if reports else None
-    if slot.copy.is_from_file or (stored is None and not slot.is_alive(situation.now)):
+    if row.copy.is_from_file or (stored is None and not row.is_alive(situation.now)):
         return None
-    entry = replace(slot.copy, checks=results.checks_with(slot.copy, slot.results))
+    entry = replace(row.copy, checks=results.checks_with(row.copy, row.results))
     return replace(step, entry=entry, is_inherited=is_inherited)
 
 
@@ -119,43 +119,43 @@ def _revision(stored: Entry | None) -> int:
     return 0 if stored is None or stored.instance is None else stored.instance.mod_revision
 
 
-def _removal(slot: Slot, stored: Entry | None, step: Correction) -> Correction:
+def _removal(row: Row, stored: Entry | None, step: Correction) -> Correction:
     # The stop of a Consul service only takes back its loss, and removes nothing.
-    if slot.stop is None or (slot.is_withdrawn and stored is not None):
+    if row.stop is None or (row.is_withdrawn and stored is not None):
         return step
-    return replace(step, declared_on=_revision(stored), removal=slot.stop)
+    return replace(step, declared_on=_revision(stored), removal=row.stop)
 
 
 def _delivery(
-    slot: Slot, declared: Entry, stored: Entry | None, step: Correction, situation: Situation
+    row: Row, declared: Entry, stored: Entry | None, step: Correction, situation: Situation
 ) -> Correction | None:
     """Return the correction that registers a declared entry, unless that is left to its client or its file."""
     # A delivery would fail the retry of a client that registers under a condition.
-    is_clients_turn = stored is not None if slot.is_status else situation.now < situation.contact_s + REPEAT_S
-    if declared.is_from_file or not slot.is_alive(situation.now) or (slot.is_conditional and is_clients_turn):
+    is_clients_turn = stored is not None if row.is_status else situation.now < situation.contact_s + REPEAT_S
+    if declared.is_from_file or not row.is_alive(situation.now) or (row.is_conditional and is_clients_turn):
         return None
 
-    revision = slot.revision
-    if slot.history != situation.store.history:  # the revisions of a rebuilt cluster may be lower
+    revision = row.revision
+    if row.history != situation.store.history:  # the revisions of a rebuilt cluster may be lower
         revision = min(revision, situation.store.base)
-    entry = results.applied(declared, slot.results)
+    entry = results.applied(declared, row.results)
     assert entry.instance is not None
     entry = replace(entry, instance=replace(entry.instance, create_revision=revision))
     step = replace(step, entry=entry, declared_on=_revision(stored))
     if stored is not None:
         return step
-    may_follow_removal = slot.own_removal == "unanswered" and slot.follows_removal
-    return replace(step, is_new_process=slot.is_new_process, may_follow_removal=may_follow_removal)
+    may_follow_removal = row.own_removal == "unanswered" and row.follows_removal
+    return replace(step, is_new_process=row.is_new_process, may_follow_removal=may_follow_removal)
 
 
-def _reports(slot: Slot, copy: Entry) -> tuple[CheckRecord, ...]:
+def _reports(row: Row, copy: Entry) -> tuple[CheckRecord, ...]:
     """Return the TTL checks whose result the registry lacks."""
     due = []
-    for stored, own in zip(copy.checks, results.checks_with(copy, slot.results), strict=True):
-        result = slot.results.get(own.id)
+    for stored, own in zip(copy.checks, results.checks_with(copy, row.results), strict=True):
+        result = row.results.get(own.id)
         if result is None or not result.ttl_s:
             continue
-        is_awaited = stored.output == UNPROVEN and slot.is_doubted and own.status != "critical"
+        is_awaited = stored.output == UNPROVEN and row.is_doubted and own.status != "critical"
         if result.source == "pending" or is_awaited:  # the registry waits for a new result, which the host has
             due.append(own)
     return tuple(due)

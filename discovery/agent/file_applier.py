@@ -166,8 +166,8 @@ class FileApplier:
         directory = self._directory
         if directory is not self._declared_from:
             await self._declare(directory)
-        slots = self._host.record.slots.values()
-        copies = ((slot.name, slot.copy) for slot in slots if slot.copy is not None and slot.declared is None)
+        rows = self._host.record.rows.values()
+        copies = ((row.name, row.copy) for row in rows if row.copy is not None and row.declared is None)
         self._host.publisher.hide(plan.outdated(copies, directory, self._tokens))
 
     def end_outage(self) -> None:
@@ -207,9 +207,9 @@ class FileApplier:
     def _keep_declared(self, kept: dict[Name, Definition]) -> None:
         record = self._host.record
         for name in self._declared.keys() - kept.keys():
-            slot = record.slot(name)
-            if slot.declared is not None and slot.declared.is_from_file:
-                record.put(transitions.undeclared(slot, self._host.situation()))
+            row = record.row(name)
+            if row.declared is not None and row.declared.is_from_file:
+                record.put(transitions.undeclared(row, self._host.situation()))
         self._declared = kept
         self._host.changed()
 

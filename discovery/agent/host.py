@@ -23,8 +23,8 @@ from discovery.agent.proofs import Proofs
 from discovery.agent.publisher import Overrides, Publisher
 from discovery.agent.record import ABSENCE_S
 from discovery.agent.record_file import RecordFile
+from discovery.agent.row import Row, Situation
 from discovery.agent.saver import Saver
-from discovery.agent.slot import Situation, Slot
 from discovery.agent.slow_requests import SlowRequests
 from discovery.agent.turns import Turns
 from discovery.agent.view import HostView
@@ -124,8 +124,8 @@ class Host:
         if self.record.is_full:
             yield _FULL_RECORD
         # A client that sends heartbeats brings the proof with the next one, or learns of a loss from status 404.
-        unproven = (slot for slot in self.record.unproven.values() if not slot.entry_proof.is_usable)
-        if names := [slot.name for slot in unproven if slot.entry and not slot.entry.is_renewed_by_client]:
+        unproven = (row for row in self.record.unproven.values() if not row.entry_proof.is_usable)
+        if names := [row.name for row in unproven if row.entry and not row.entry.is_renewed_by_client]:
             yield _without_proof(names)
         yield from self.saver.conditions()
 
@@ -146,9 +146,9 @@ class Host:
         """Whether the store has this agent. If not, it can declare only a stop or a status."""
         return consul_records.find_node(self.store.key, self.record.agent) is not None
 
-    def has_addresses(self, slot: Slot, agent_address: str) -> bool:
+    def has_addresses(self, row: Row, agent_address: str) -> bool:
         """Return whether each address that a declared entry adds is on this host."""
-        added = _addresses(slot.declared) - _addresses(slot.copy) - {agent_address}
+        added = _addresses(row.declared) - _addresses(row.copy) - {agent_address}
         hosts = AgentDirectory.of(self.state).hosts
         return all(
             is_loopback(each) or (hosts.own is not None and hosts.of_caller(each) is hosts.own) for each in added
@@ -192,8 +192,8 @@ class Host:
         """Return the present circumstances, after checking for a pause."""
         return self.record.situation(self.state.store, self._now())
 
-    def draft(self, name: Name) -> Slot:
-        """Return the slot on which a client's write builds, after checking for a pause."""
+    def draft(self, name: Name) -> Row:
+        """Return the row on which a client's write builds, after checking for a pause."""
         return self.record.draft(self.situation().store, name)
 
     def _now(self) -> float:
@@ -232,16 +232,16 @@ class Host:
             await asyncio.sleep(TICK_S)
 
     def tick(self) -> None:
-        """Give the unsettled slots the time, and drop the writes whose tokens have ended."""
+        """Give the unsettled rows the time, and drop the writes whose tokens have ended."""
         record = self.record
         situation = self.situation()
         self._ticked_s = situation.now
-        for slot in list(record.unsettled.values()):
-            after = transitions.aged(slot, situation)
+        for row in list(record.unsettled.values()):
+            after = transitions.aged(row, situation)
             # A store that is still loading may not have the token yet.
             if after.is_owed and situation.store.revision >= after.revision - 1:
                 after = self._unless_token_ended(after, situation)
-            if after is not slot:
+            if after is not row:
                 record.put(after)
         record.request_probes(self.prove)
         if record.in_contact:
@@ -249,13 +249,13 @@ class Host:
         self.publisher.tick()
         self.changed()
 
-    def _unless_token_ended(self, slot: Slot, situation: Situation) -> Slot:
-        if not self.proofs.has_ended(slot.write_proof):
-            return slot
-        after = transitions.unwritten(slot, situation)
-        if (after.declared, after.must_remove) != (slot.declared, slot.must_remove):
-            logger.warning("dropping the undelivered change of %s: its token has expired or was revoked", slot.name)
-            self.dropped.add(slot.name, "its token has expired or was revoked", situation.now)
+    def _unless_token_ended(self, row: Row, situation: Situation) -> Row:
+        if not self.proofs.has_ended(row.write_proof):
+            return row
+        after = transitions.unwritten(row, situation)
+        if (after.declared, after.must_remove) != (row.declared, row.must_remove):
+            logger.warning("dropping the undelivered change of %s: its token has expired or was revoked", row.name)
+            self.dropped.add(row.name, "its token has expired or was revoked", situation.now)
         return after
 
     # Contact
@@ -302,12 +302,12 @@ class Host:
         """
         if not self.is_stale:
             return True
-        slots = self.record.unsettled.values()
-        if self.is_lagging_edge and not any(slot.has_unreported_failure for slot in slots):
+        rows = self.record.unsettled.values()
+        if self.is_lagging_edge and not any(row.has_unreported_failure for row in rows):
             return True  # the registry knows, although this copy does not show it yet
         situation = self.situation()
         node_checks = self.record.node_checks(self.store)
-        return not any(decisions.is_served_dead(slot, node_checks, situation.store) for slot in slots)
+        return not any(decisions.is_served_dead(row, node_checks, situation.store) for row in rows)
 
     # The disk
 

@@ -13,7 +13,7 @@ from discovery.agent import decisions, entries, results
 from discovery.agent.entries import Entry, Location, Name
 from discovery.agent.host_marks import HostMarks
 from discovery.agent.record import HostRecord
-from discovery.agent.slot import Situation, Slot
+from discovery.agent.row import Row, Situation
 from discovery.agent.view import HostView
 from discovery.checks.results import ConsulCheck
 from discovery.checks.subjects import Declared, Key, consul_key
@@ -50,7 +50,7 @@ class Source(Protocol):
 
 
 class Publisher:
-    """What a host shows of each slot. It looks again only at the slots that have changed.
+    """What a host shows of each row. It looks again only at the rows that have changed.
 
     Args:
         override: sets the instances that the host's DNS serves instead of the store's.
@@ -168,19 +168,19 @@ class Publisher:
         for name in record.changed:
             for table in (self._hidden, self._entries, self._for_dns, self._declared_checks):
                 table.pop(name, None)
-            slot = record.slot(name)
-            if slot.is_doubted:
-                self._add(slot, decisions.shown(slot, node_checks, situation, is_store_behind=is_store_behind), store)
+            row = record.row(name)
+            if row.is_doubted:
+                self._add(row, decisions.shown(row, node_checks, situation, is_store_behind=is_store_behind), store)
         record.changed.clear()
         checks: dict[Key, InstanceRecord | ConsulCheck] = {}
         for each in self._declared_checks.values():
             checks.update(each)
         self._host.run_checks(checks)
 
-    def _add(self, slot: Slot, shown: decisions.Shown, store: Store) -> None:
-        name = slot.name
-        if slot.declared is not None:
-            self._declared_checks[name] = _active_checks(results.applied(slot.declared, slot.results))
+    def _add(self, row: Row, shown: decisions.Shown, store: Store) -> None:
+        name = row.name
+        if row.declared is not None:
+            self._declared_checks[name] = _active_checks(results.applied(row.declared, row.results))
         if shown.hidden is not None:
             self._hidden[name] = shown.hidden
         if shown.entry is None:
@@ -189,7 +189,7 @@ class Publisher:
         instance = self._marks.believed(store, shown.entry.instance)
         location = entries.location_of(instance.spec)
         self._entries[name] = location, replace(shown.entry, instance=instance)
-        if slot.declared is not None:
+        if row.declared is not None:
             instance = _as_undelivered(instance, store.instance(*location))
         self._for_dns[name] = location, instance
 

@@ -1,11 +1,11 @@
-"""Remember what the clients on an agent's host have registered, with one slot (:mod:`.slot`) for each entry. No I/O.
+"""Remember what the clients on an agent's host have registered, with one row (:mod:`.row`) for each entry. No I/O.
 
 For example, a client registers ``web`` once, and an operator later restores a backup from before that. The registry has
 now lost ``web``, and the client will not register it again. The record still has it, so the agent restores it.
 
 The agent is *in contact* while its store (its copy of the registry) is current and shows the agent alive. The record
-then copies the host's entries from the store. When contact is lost, every slot falls into doubt, and the host's callers
-get what the slots say. Once contact returns, the agent sends corrections until the registry agrees.
+then copies the host's entries from the store. When contact is lost, every row falls into doubt, and the host's callers
+get what the rows say. Once contact returns, the agent sends corrections until the registry agrees.
 
 A *history* is the registry's sequence of revisions. A restore starts a new one, in which the entries from the backup
 have revisions up to ``store.base``. See ``docs/decisions/043-host-record.md``.
@@ -25,7 +25,7 @@ from discovery.agent import entries, results, transitions
 from discovery.agent.entries import Location, Name
 from discovery.agent.permission import Proof
 from discovery.agent.results import NATIVE
-from discovery.agent.slot import FOREVER, NEVER, Situation, Slot
+from discovery.agent.row import FOREVER, NEVER, Row, Situation
 from discovery.checks.subjects import Key, consul_key
 from discovery.model import Change, ChangeSet, InstanceRecord
 from discovery.reserved_keys import agents, consul_names, consul_records, core_keys
@@ -50,20 +50,20 @@ class Contents(msgspec.Struct):
     history: str = ""
     revision: int = 0
     joined: int = 0
-    slots: list[Slot] = []
+    rows: list[Row] = msgspec.field(default_factory=list, name="slots")
 
 
 class HostRecord:
-    """The slots of one agent's host. Change them only with :meth:`put`.
+    """The rows of one agent's host. Change them only with :meth:`put`.
 
     Args:
         id, boot: as in :class:`discovery.reserved_keys.agents.AgentInfo`.
-        or_default: as in :class:`.slot.Situation`.
+        or_default: as in :class:`.row.Situation`.
 
     Attributes:
-        unsettled: the slots for which the host has something to show or to send. No task visits the others.
-        unproven: the slots whose entries the agent could not restore, because they have no proof.
-        changed: the slots of which the host's callers may now see something else. The reader clears it.
+        unsettled: the rows for which the host has something to show or to send. No task visits the others.
+        unproven: the rows whose entries the agent could not restore, because they have no proof.
+        changed: the rows of which the host's callers may now see something else. The reader clears it.
         version: grows with every change of :meth:`contents`, so that the caller knows when to save.
         history, revision: as in :class:`Contents`.
         is_full: an entry was left out because of ``limits.HOST_ENTRIES_MAX``, and :meth:`refill` has not copied it yet.
@@ -73,17 +73,17 @@ class HostRecord:
         self.agent: Final = agent
         self.id: Final = id
         self.boot: Final = boot
-        self.slots: Final[dict[Name, Slot]] = {}
-        self.unsettled: Final[dict[Name, Slot]] = {}
-        self.unproven: Final[dict[Name, Slot]] = {}
-        self.changed: Final[dict[Name, Slot]] = {}
+        self.rows: Final[dict[Name, Row]] = {}
+        self.unsettled: Final[dict[Name, Row]] = {}
+        self.unproven: Final[dict[Name, Row]] = {}
+        self.changed: Final[dict[Name, Row]] = {}
         self.version = 0
         self.history = ""
         self.revision = 0
         self.is_full = False
         self._joined = 0
         self._or_default: Final = or_default
-        self._vacant: Final[dict[Name, Slot]] = {}  # oldest first
+        self._vacant: Final[dict[Name, Row]] = {}  # oldest first
         self._awaited_s: Final[dict[Name, float]] = {}  # when the registry acknowledged each awaited entry
         self._index: Final[dict[Location | str | int, Name]] = {}  # by location, check ID and lease
         self._own_keys: Final = (core_keys.key(core_keys.NODES, agent), agents.liveness_key(agent))
@@ -111,68 +111,68 @@ class HostRecord:
         if absent_s > ABSENCE_S:
             self._distrust = "reboot" if absent_s == math.inf else "long stop"
         situation = self.situation(store, now)
-        for slot in saved.slots:
-            self.put(transitions.restarted(slot, situation, is_upgrade=is_upgrade))
-            self._awaited_s[slot.name] = now
+        for row in saved.rows:
+            self.put(transitions.restarted(row, situation, is_upgrade=is_upgrade))
+            self._awaited_s[row.name] = now
         self.resume(store, now, absent_s)
 
     def contents(self) -> Contents:
         """Return what to save."""
-        return Contents(self.history, self.revision, self._joined, list(self.slots.values()))
+        return Contents(self.history, self.revision, self._joined, list(self.rows.values()))
 
     def situation(self, store: Store, now: float) -> Situation:
-        """Return the circumstances in which the slots are changed and read."""
+        """Return the circumstances in which the rows are changed and read."""
         return Situation(
             store, self.agent, self._or_default, now, self._contact_s, self._resumed_s, self._was_absent, self._distrust
         )
 
-    # Slots
+    # Rows
 
-    def slot(self, name: Name) -> Slot:
-        """Return the slot of an entry, which is empty if the record does not know it."""
-        return self.slots.get(name) or Slot(name)
+    def row(self, name: Name) -> Row:
+        """Return the row of an entry, which is empty if the record does not know it."""
+        return self.rows.get(name) or Row(name)
 
     @property
     def has_room(self) -> bool:
         """Whether it can take another entry."""
-        return len(self.slots) - len(self._vacant) < limits.HOST_ENTRIES_MAX
+        return len(self.rows) - len(self._vacant) < limits.HOST_ENTRIES_MAX
 
     @property
     def expects_containers(self) -> bool:
         """Whether it has containers that may still be running. After a reboot, the engine starts after the daemon."""
-        return self._distrust != "reboot" and any(slot.is_container for slot in self.slots.values())
+        return self._distrust != "reboot" and any(row.is_container for row in self.rows.values())
 
-    def put(self, slot: Slot) -> None:
-        """Replace a slot."""
-        name = slot.name
-        old = self.slot(name)
-        slot = transitions.tidied(slot)
-        has_changed = slot.lasting_fields != old.lasting_fields
+    def put(self, row: Row) -> None:
+        """Replace a row."""
+        name = row.name
+        old = self.row(name)
+        row = transitions.tidied(row)
+        has_changed = row.lasting_fields != old.lasting_fields
         if has_changed:
             self.version += 1
-        if slot.is_doubted != old.is_doubted or (has_changed and slot.is_doubted):
-            self.changed[name] = slot
-        if (slot.copy, slot.declared) != (old.copy, old.declared):
-            self._reindex(old, slot)
+        if row.is_doubted != old.is_doubted or (has_changed and row.is_doubted):
+            self.changed[name] = row
+        if (row.copy, row.declared) != (old.copy, old.declared):
+            self._reindex(old, row)
 
-        self.slots[name] = slot
-        entry = slot.entry
-        _include(self.unsettled, slot, not slot.is_settled)
-        _include(self.unproven, slot, entry is not None and not slot.entry_proof.is_usable and entry.needs_proof)
-        is_vacant = slot.is_vacant
-        _include(self._vacant, slot, is_vacant)
-        if is_vacant and not (slot.created or slot.is_awaited):
-            self._discard(slot)
+        self.rows[name] = row
+        entry = row.entry
+        _include(self.unsettled, row, not row.is_settled)
+        _include(self.unproven, row, entry is not None and not row.entry_proof.is_usable and entry.needs_proof)
+        is_vacant = row.is_vacant
+        _include(self._vacant, row, is_vacant)
+        if is_vacant and not (row.created or row.is_awaited):
+            self._discard(row)
         elif len(self._vacant) > limits.HOST_ENTRIES_MAX:
             self._discard(next(iter(self._vacant.values())))
 
-    def _discard(self, slot: Slot) -> None:
-        del self.slots[slot.name]
-        del self._vacant[slot.name]
-        if self.unsettled.pop(slot.name, None) is not None:
-            self.changed[slot.name] = slot
+    def _discard(self, row: Row) -> None:
+        del self.rows[row.name]
+        del self._vacant[row.name]
+        if self.unsettled.pop(row.name, None) is not None:
+            self.changed[row.name] = row
 
-    def _reindex(self, old: Slot, new: Slot) -> None:
+    def _reindex(self, old: Row, new: Row) -> None:
         for key in _index_keys(old):
             if self._index.get(key) == old.name:
                 del self._index[key]
@@ -186,12 +186,12 @@ class HostRecord:
         return self._contact_s != FOREVER
 
     def lose_contact(self, now: float) -> None:
-        """Put every slot in doubt."""
+        """Put every row in doubt."""
         if self.in_contact:
             self._contact_s = FOREVER
             self._lost_s = now
-        for slot in list(self.slots.values()):
-            self.put(transitions.doubted(slot, now))
+        for row in list(self.rows.values()):
+            self.put(transitions.doubted(row, now))
 
     def resume(self, store: Store, now: float, absent_s: float) -> None:
         """Continue after the agent was paused or stopped."""
@@ -201,8 +201,8 @@ class HostRecord:
         if absent_s > ABSENCE_S:
             self._was_absent = True
             situation = self.situation(store, now)
-            for slot in list(self.slots.values()):
-                self.put(transitions.absent(slot, situation))
+            for row in list(self.rows.values()):
+                self.put(transitions.absent(row, situation))
 
     def is_alive_in(self, store: Store) -> bool:
         """Return whether a store shows this agent alive.
@@ -220,14 +220,14 @@ class HostRecord:
         is_new_history = store.history != self.history
         self._contact_s = now
         situation = self.situation(store, now)
-        for slot in list(self.slots.values()):
+        for row in list(self.rows.values()):
             if is_new_history:
-                slot = transitions.restored(slot, entries.read(store, self.agent, slot.name), situation)
-            elif joined != self._joined and slot.name.kind == "check":  # a removed agent loses its node checks
-                slot = replace(slot, history="")
-            self.put(slot)
+                row = transitions.restored(row, entries.read(store, self.agent, row.name), situation)
+            elif joined != self._joined and row.name.kind == "check":  # a removed agent loses its node checks
+                row = replace(row, history="")
+            self.put(row)
 
-        names = list(self.slots)
+        names = list(self.rows)
         if self._needs_scan or is_new_history or not self._is_following:
             names += entries.candidates(store, self.agent)
         for name in dict.fromkeys(names):
@@ -252,27 +252,27 @@ class HostRecord:
         """Return a read-only copy of an older store, in which this host's containers are as last committed."""
         changes = []
         ttls_ms = {}
-        for slot in self.slots.values():
-            if slot.location is None or not slot.created:
+        for row in self.rows.values():
+            if row.location is None or not row.created:
                 continue
-            stored = entries.read(store, self.agent, slot.name)
-            if slot.copy is not None and slot.copy.is_container:
-                changes.append(Change("put", "instance", *slot.location, slot.copy.instance))
-                ttls_ms[slot.copy.lease] = slot.copy.ttl_ms
-            elif slot.copy is None and stored is not None and stored.is_container:
-                changes.append(Change("delete", "instance", *slot.location, None))
+            stored = entries.read(store, self.agent, row.name)
+            if row.copy is not None and row.copy.is_container:
+                changes.append(Change("put", "instance", *row.location, row.copy.instance))
+                ttls_ms[row.copy.lease] = row.copy.ttl_ms
+            elif row.copy is None and stored is not None and stored.is_container:
+                changes.append(Change("delete", "instance", *row.location, None))
         return store.layered(changes, ttls_ms)
 
     def replaced(self, store: Store, now: float) -> None:
-        """Put every slot in doubt, because a snapshot or a restore has replaced the store."""
+        """Put every row in doubt, because a snapshot or a restore has replaced the store."""
         self._needs_scan = True
         self.lose_contact(now)
-        self.changed.update(self.slots)
+        self.changed.update(self.rows)
         if store.history != self.history and now - self._lost_s < transitions.IN_FLIGHT_S:
             situation = self.situation(store, self._lost_s)
-            for slot in list(self.slots.values()):
-                if not slot.is_distrusted:  # its lease was alive when the restore came
-                    self.put(transitions.renewed(slot, 0, self._lost_s, situation) or slot)
+            for row in list(self.rows.values()):
+                if not row.is_distrusted:  # its lease was alive when the restore came
+                    self.put(transitions.renewed(row, 0, self._lost_s, situation) or row)
 
     def applied(self, store: Store, change_set: ChangeSet, now: float) -> None:
         """Copy the changes of one revision. After a restore, ignore them: :meth:`regain_contact` compares all."""
@@ -292,7 +292,7 @@ class HostRecord:
                 self._compare(name, situation, reason)
 
     def refresh(self, name: Name, situation: Situation) -> None:
-        """Compare a slot with the store after a write that may have no revision, unless the store is behind."""
+        """Compare a row with the store after a write that may have no revision, unless the store is behind."""
         store = situation.store
         if self._is_following and (store.history, store.revision) == (self.history, self.revision):
             self._compare(name, situation)
@@ -338,98 +338,98 @@ class HostRecord:
             yield known
 
     def _compare(self, name: Name, situation: Situation, reason: str = "") -> None:
-        if name not in self.slots and not self.has_room:
+        if name not in self.rows and not self.has_room:
             self.is_full = True
             return
-        old = self.slot(name)
-        slot = transitions.followed(old, entries.read(situation.store, self.agent, name), reason, situation)
-        if old.is_vacant and slot.entry is not None and not self.has_room:
+        old = self.row(name)
+        row = transitions.followed(old, entries.read(situation.store, self.agent, name), reason, situation)
+        if old.is_vacant and row.entry is not None and not self.has_room:
             self.is_full = True
-            slot = Slot(name)
-        if slot != old:
-            self.put(slot)
-        if slot.is_doubted:  # what the host shows also depends on the stored entry
-            self.changed[name] = slot
+            row = Row(name)
+        if row != old:
+            self.put(row)
+        if row.is_doubted:  # what the host shows also depends on the stored entry
+            self.changed[name] = row
 
     # What the host's clients and checks say
 
-    def draft(self, store: Store, name: Name) -> Slot:
-        """Return the slot on which a client's write builds while the registry is out of reach."""
-        slot = self.slot(name)
-        if slot.is_owed:
-            return slot
-        if not slot.created:  # the store may have an entry that the record has left out, or that is not the host's
-            slot = replace(slot, history=store.history)
+    def draft(self, store: Store, name: Name) -> Row:
+        """Return the row on which a client's write builds while the registry is out of reach."""
+        row = self.row(name)
+        if row.is_owed:
+            return row
+        if not row.created:  # the store may have an entry that the record has left out, or that is not the host's
+            row = replace(row, history=store.history)
             if (stored := entries.read(store, self.agent, name)) is not None:
-                slot = replace(slot, copy=stored, created=stored.created, location=stored.location)
-        return replace(slot, revision=self.revision if self.is_ahead_of(store) else store.revision)
+                row = replace(row, copy=stored, created=stored.created, location=stored.location)
+        return replace(row, revision=self.revision if self.is_ahead_of(store) else store.revision)
 
     def registered(self, name: Name, proof: Proof, sent_s: float, situation: Situation, *, is_stale: bool) -> None:
         """Note a registration that the registry has acknowledged. If ``is_stale``, the store may not show it yet."""
-        before = self.slot(name)
+        before = self.row(name)
         self.put(transitions.registered(before, proof, sent_s, situation))
         self._awaited_s[name] = situation.now
         if not before.is_doubted:
             return  # `applied` does the rest
         self.refresh(name, situation)
-        slot = self.slot(name)
-        if not (is_stale and slot.is_distrusted):  # the copy may still have the address from before a restart
-            self.put(transitions.renewed(slot, 0, math.inf, situation) or slot)
+        row = self.row(name)
+        if not (is_stale and row.is_distrusted):  # the copy may still have the address from before a restart
+            self.put(transitions.renewed(row, 0, math.inf, situation) or row)
 
     def stop_awaiting(self, current_s: float) -> None:
         """Note that the record has copied all writes from before ``current_s``."""
         for name, acknowledged_s in list(self._awaited_s.items()):
             if acknowledged_s <= current_s:
                 del self._awaited_s[name]
-                self.put(replace(self.slot(name), is_awaited=False))
+                self.put(replace(self.row(name), is_awaited=False))
 
-    def with_ttl_check(self, id: str) -> Slot | None:
-        """Return the slot that has the TTL check with this ID, if there is one."""
-        slot = self._with_check(id, id)
-        return slot if slot is not None and slot.results[id].ttl_s else None
+    def with_ttl_check(self, id: str) -> Row | None:
+        """Return the row that has the TTL check with this ID, if there is one."""
+        row = self._with_check(id, id)
+        return row if row is not None and row.results[id].ttl_s else None
 
-    def _with_check(self, key: Location | str, id: str) -> Slot | None:
-        slot = self.slots[self._index[key]] if key in self._index else None
-        return slot if slot is not None and id in slot.results else None
+    def _with_check(self, key: Location | str, id: str) -> Row | None:
+        row = self.rows[self._index[key]] if key in self._index else None
+        return row if row is not None and id in row.results else None
 
     def probed(self, key: Key, status: CheckStatus, now: float, *, is_declared: bool) -> None:
         """Note the status of a check that the agent runs, after its success and failure thresholds were applied."""
         namespace, _, check_key = key
         if namespace:
             id = NATIVE
-            slot = self._with_check(key, id)
+            row = self._with_check(key, id)
         else:
             _, _, id = entries.check_subject(check_key)
-            slot = self._with_check(id, id)
-        if slot is not None and is_declared == (slot.declared is not None):  # both versions are probed
-            self.put(transitions.with_result(slot, id, status, "", "host", now))
+            row = self._with_check(id, id)
+        if row is not None and is_declared == (row.declared is not None):  # both versions are probed
+            self.put(transitions.with_result(row, id, status, "", "host", now))
 
     def request_probes(self, prove: Callable[[Key], bool]) -> None:
         """Ask for the probes that can end a doubt. ``prove`` starts one, and returns whether this agent runs it."""
         in_contact = self.in_contact
-        for slot in list(self.unsettled.values()):
-            for id, result in slot.results.items():
-                if result.needs_probe(in_contact=in_contact) and not slot.declared and prove(_check_key(slot, id)):
-                    slot = replace(slot, results=slot.results | {id: replace(result, probed_revision=result.revision)})
-                    self.put(slot)
+        for row in list(self.unsettled.values()):
+            for id, result in row.results.items():
+                if result.needs_probe(in_contact=in_contact) and not row.declared and prove(_check_key(row, id)):
+                    row = replace(row, results=row.results | {id: replace(result, probed_revision=result.revision)})
+                    self.put(row)
 
     def node_checks(self, store: Store) -> Sequence[CheckRecord]:
         """Return the checks of the agent's node as the host sees them. It knows that its agent is alive."""
         stored = entries.checks_of(store, "", self.agent)
         checks = {check.id: check for check in stored if check.kind != LIVENESS}
-        for name, slot in self.unsettled.items():
-            if name.kind == "check" and slot.entry is not None:
-                [checks[name.id]] = results.checks_with(slot.entry, slot.results)
+        for name, row in self.unsettled.items():
+            if name.kind == "check" and row.entry is not None:
+                [checks[name.id]] = results.checks_with(row.entry, row.results)
         if consul_records.has_failed(stored):
             return [*checks.values(), consul_records.liveness_check(self.agent, alive=True)]
         return list(checks.values())
 
 
-def _include(table: dict[Name, Slot], slot: Slot, is_included: bool) -> None:
+def _include(table: dict[Name, Row], row: Row, is_included: bool) -> None:
     if is_included:
-        table[slot.name] = slot
+        table[row.name] = row
     else:
-        table.pop(slot.name, None)
+        table.pop(row.name, None)
 
 
 def _joined(store: Store, agent: str) -> int:
@@ -438,17 +438,17 @@ def _joined(store: Store, agent: str) -> int:
     return 0 if check is None else check.create_revision
 
 
-def _index_keys(slot: Slot) -> list[Location | str | int]:
+def _index_keys(row: Row) -> list[Location | str | int]:
     keys: list[Location | str | int | None] = []
-    for entry in filter(None, (slot.copy, slot.declared)):
+    for entry in filter(None, (row.copy, row.declared)):
         keys += [entry.location, entry.lease, *(check.id for check in entry.checks)]
     return list(filter(None, keys))
 
 
-def _check_key(slot: Slot, id: str) -> Key:
-    assert slot.copy is not None
-    for check in slot.copy.checks:
+def _check_key(row: Row, id: str) -> Key:
+    assert row.copy is not None
+    for check in row.copy.checks:
         if check.id == id:
             return consul_key(consul_records.key_of(check))
-    assert slot.location is not None
-    return slot.location
+    assert row.location is not None
+    return row.location

@@ -99,7 +99,7 @@ class RecordFile:
             "register them again and remove the former member, or restart with that --id",
             header.agent,
             self._agent,
-            sum(slot.entry is not None for slot in contents.slots),
+            sum(row.entry is not None for row in contents.rows),
         )
         return Contents()
 

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.agent.slot import SILENCE_S_MIN
+from discovery.agent.row import SILENCE_S_MIN
 from discovery.reserved_keys.agents import TTL_MS
 from harness.cluster.edges import running_edge
 from harness.cluster.nodes import querying, running_node

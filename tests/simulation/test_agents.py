@@ -11,7 +11,7 @@ import weakref
 import pytest
 
 from discovery.agent import decisions
-from discovery.agent.slot import Slot
+from discovery.agent.row import Row
 from discovery.consul import node_plan
 from discovery.raft.core.engine import Engine
 from discovery.store import Store
@@ -173,7 +173,7 @@ def test_mutant_that_trusts_the_checks_of_a_failed_agent_is_caught(monkeypatch):
 
 def test_mutant_that_revives_a_lease_without_a_heartbeat_is_caught(monkeypatch):
     run_round(Kind.HEARTBEAT, FaultKind.CUT, early=[Action.STOP])
-    monkeypatch.setattr(Slot, "is_alive", lambda self, now: True)
+    monkeypatch.setattr(Row, "is_alive", lambda self, now: True)
     with pytest.raises(Violation, match="reappeared"):
         run_round(Kind.HEARTBEAT, FaultKind.CUT, early=[Action.STOP])
 

@@ -43,11 +43,11 @@ class Agent:
 
     def recorded(self) -> list[Name]:
         """Return the entries that run on the host, according to its record."""
-        return [name for name, slot in self.host.record.slots.items() if slot.entry is not None]
+        return [name for name, row in self.host.record.rows.items() if row.entry is not None]
 
     def undelivered(self) -> list[Name]:
         """Return the entries of which the registry lacks a registration or a removal."""
-        return [name for name, slot in self.host.record.slots.items() if slot.is_owed]
+        return [name for name, row in self.host.record.rows.items() if row.is_owed]
 
     async def put(self, path: str, body: object = None) -> int:
         return int((await self.client.request("PUT", path, body)).status)

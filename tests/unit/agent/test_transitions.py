@@ -51,8 +51,8 @@ class Scene:
         self.record.load(saved, self.store, self.now, absent_s)
 
     @property
-    def slot(self):
-        return self.record.slot(self.name)
+    def row(self):
+        return self.record.row(self.name)
 
     @property
     def stored(self):
@@ -99,13 +99,13 @@ class Scene:
         self.record.regain_contact(self.store, self.now)
 
     def corrections(self):
-        """Return what is due. If nothing is, let the slot settle."""
-        self.record.put(transitions.aged(self.slot, self.situation))
-        if not self.record.in_contact or self.slot.is_settled:
+        """Return what is due. If nothing is, let the row settle."""
+        self.record.put(transitions.aged(self.row, self.situation))
+        if not self.record.in_contact or self.row.is_settled:
             return []
-        correction = decisions.due(self.slot, self.stored, self.situation)
+        correction = decisions.due(self.row, self.stored, self.situation)
         if correction is None:
-            self.record.put(transitions.reviewed(self.slot, self.stored, [], self.situation))
+            self.record.put(transitions.reviewed(self.row, self.stored, [], self.situation))
             return []
         return [correction]
 
@@ -117,18 +117,18 @@ class Scene:
         self.record.put(transitions.written(before, after, self.proofs.of(""), self.now, self.situation))
 
     def state(self):
-        slot = self.slot
-        if slot.declared is not None:
+        row = self.row
+        if row.declared is not None:
             return "declared"
-        if slot.must_remove:
+        if row.must_remove:
             return "stopped"
-        if slot.copy is None:
-            return "undoable" if slot.undo else "removed" if slot.created else "unknown"
-        if slot.is_distrusted:
+        if row.copy is None:
+            return "undoable" if row.undo else "removed" if row.created else "unknown"
+        if row.is_distrusted:
             return "distrusted"
-        if slot.history != self.store.history:
+        if row.history != self.store.history:
             return "inherited"
-        return "doubted" if slot.is_doubted else "agreed"
+        return "doubted" if row.is_doubted else "agreed"
 
 
 def container(scene, host=AGENT.name):
@@ -162,7 +162,7 @@ def stop(scene):
 
 
 def revoke(scene):
-    scene.record.put(transitions.unwritten(scene.slot, scene.situation))
+    scene.record.put(transitions.unwritten(scene.row, scene.situation))
 
 
 def deregister(scene):
@@ -170,7 +170,7 @@ def deregister(scene):
 
 
 def deregister_locally(scene):
-    scene.record.put(replace(scene.slot, is_stopped=True))
+    scene.record.put(replace(scene.row, is_stopped=True))
     deregister(scene)
 
 
@@ -185,11 +185,11 @@ def expire(scene):
 
 def renew(scene):
     scene.now += 1
-    scene.record.put(transitions.renewed(scene.slot, scene.slot.copy.lease, scene.now, scene.situation))
+    scene.record.put(transitions.renewed(scene.row, scene.row.copy.lease, scene.now, scene.situation))
 
 
 def report(scene):
-    scene.record.put(transitions.with_result(scene.slot, "c", "critical", "", "pending", scene.now))
+    scene.record.put(transitions.with_result(scene.row, "c", "critical", "", "pending", scene.now))
 
 
 def cut(scene):
@@ -211,9 +211,9 @@ def restore_empty(scene):
 def correction_ends(outcome, write=lambda scene: None):
     def step(scene):
         [correction] = scene.corrections()
-        planned = scene.slot
+        planned = scene.row
         write(scene)
-        scene.record.put(transitions.corrected(scene.slot, planned, correction, outcome, scene.now, scene.situation))
+        scene.record.put(transitions.corrected(scene.row, planned, correction, outcome, scene.now, scene.situation))
         scene.record.refresh(scene.name, scene.situation)
 
     return step
@@ -314,7 +314,7 @@ def test_restore_into_a_running_cluster_loses_no_hold():
 
     restore_empty(scene)
 
-    assert scene.slot.lost_hold is None
+    assert scene.row.lost_hold is None
 
 
 def test_lost_hold_outlasts_its_entry_and_a_restart_until_it_is_put_back():

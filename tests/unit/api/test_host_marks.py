@@ -100,8 +100,8 @@ async def test_marks_are_neither_recorded_nor_corrected(agent):
     agent.heal()
     await agent.run_for(5)
 
-    (slot,) = agent.host.record.slots.values()
-    assert not slot.entry.instance.spec.marks
+    (row,) = agent.host.record.rows.values()
+    assert not row.entry.instance.spec.marks
     assert agent.registry.store.revision == revision
 
 

@@ -357,7 +357,7 @@ async def test_clean_stop_is_no_loss_if_the_cluster_reaps_the_service(
     body = CONSUL | {"Check": {"TTL": "1h", "Status": "passing", "DeregisterCriticalServiceAfter": "1m"}}
     requests = {"start": ("PUT", REGISTER, body), "stop": STOPS["consul"]}
     await agent.put(REGISTER, body)
-    service = agent.host.record.slots["service", "web"].entry.service
+    service = agent.host.record.rows["service", "web"].entry.service
     agent.cut()
     for step in steps.split():
         await agent.client.request(*requests[step])

@@ -260,7 +260,7 @@ async def run_out_during_a_cut(agent: Agent) -> None:
 async def test_check_that_ran_out_during_a_cut_stays_critical_in_the_next(agent: Agent) -> None:
     await run_out_during_a_cut(agent)
     agent.heal()
-    [check] = agent.host.record.slots["service", "web"].entry.checks
+    [check] = agent.host.record.rows["service", "web"].entry.checks
     await agent.registry.write(Evict(1, ((check.lease, agent.registry.store.lease(check.lease).version, None),)))
     await CatalogWriter(agent.registry, "").run(
         lambda catalog: check_plan.expire(catalog, consul_records.key_of(check))

@@ -242,7 +242,7 @@ async def test_batch_notes_its_accepted_items_although_the_store_lags(agent):
         response = await agent.client.request("POST", "/api/v1/registrations", {"instances": [valid, invalid]})
 
     assert [result["status"] for result in response.json["results"]] == [201, 400]
-    assert list(agent.host.record.slots) == [("instance", "default/db/db")]
+    assert list(agent.host.record.rows) == [("instance", "default/db/db")]
 
 
 # An edge. The server admits every request, as an edge does with those that it forwards.
@@ -323,7 +323,7 @@ async def test_accepted_heartbeat_replaces_only_a_proof_that_has_ended(edge, is_
 
     await put(edge.client, f"{DB}/heartbeat", None, other)
 
-    assert edge.host.record.slot(Name.of_instance("default", "db", "db")).proof.token.startswith(proof)
+    assert edge.host.record.row(Name.of_instance("default", "db", "db")).proof.token.startswith(proof)
 
 
 async def test_deregistration_through_a_lagging_edge_leaves_its_dns_at_once(edge, monkeypatch):
@@ -375,7 +375,7 @@ def test_record_of_format_1_shows_the_same_after_its_migration(registry, tmp_pat
 def test_record_of_format_1_keeps_what_the_registry_lacks(registry, tmp_path):
     migrated = open_format_1(registry, tmp_path)
 
-    slots = {name.id: slot for name, slot in migrated.host.record.slots.items()}
+    rows = {name.id: row for name, row in migrated.host.record.rows.items()}
 
     assert {name.id for name in migrated.undelivered()} == {
         "withdrawn",
@@ -383,11 +383,11 @@ def test_record_of_format_1_keeps_what_the_registry_lacks(registry, tmp_path):
         "default/new/new",
         "default/stopped/stopped",
     }
-    assert slots["default/stopped/stopped"].stop.holder == slots["default/stopped/stopped"].copy.lease
-    assert slots["moved"].declared.instance.spec.ports[0].port == 81
-    assert slots["failing"].has_unreported_failure
-    assert slots["undoable"].undo is not None
-    assert slots["removed"].created > 0
+    assert rows["default/stopped/stopped"].stop.holder == rows["default/stopped/stopped"].copy.lease
+    assert rows["moved"].declared.instance.spec.ports[0].port == 81
+    assert rows["failing"].has_unreported_failure
+    assert rows["undoable"].undo is not None
+    assert rows["removed"].created > 0
 
 
 def test_only_the_entries_of_format_1_without_a_voucher_lack_a_proof(registry, tmp_path):
@@ -431,5 +431,5 @@ async def test_edge_keeps_the_voucher_of_an_application_that_has_stopped_before_
 
     await put(edge.client, REGISTER, WEB, headers)
 
-    [slot] = json.loads((tmp_path / FILE).read_bytes())["contents"]["slots"]
-    assert slot["write_proof"].endswith("signature")
+    [row] = json.loads((tmp_path / FILE).read_bytes())["contents"]["slots"]
+    assert row["write_proof"].endswith("signature")

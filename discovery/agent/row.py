@@ -1,7 +1,7 @@
 """All that an agent knows about one entry of its host. No I/O.
 
-A slot has up to two versions of its entry: the *copy* of what the registry has accepted, and a *declared* one, which a
-local client has asked for while the registry was out of reach. :mod:`.transitions` has the states and events of a slot,
+A row has up to two versions of its entry: the *copy* of what the registry has accepted, and a *declared* one, which a
+local client has asked for while the registry was out of reach. :mod:`.transitions` has the states and events of a row,
 and :mod:`.decisions` says what follows from it. Times are seconds of a monotonic clock.
 """
 
@@ -25,7 +25,7 @@ SILENCE_S_MIN: Final = 15.0
 """The attempts to register an instance can be this far apart whatever its TTL, because each waits for the cluster."""
 
 
-class Slot(msgspec.Struct, frozen=True, omit_defaults=True):
+class Row(msgspec.Struct, frozen=True, omit_defaults=True):
     """The record of one entry. It is a stored format, but a restart discards its times.
 
     Args:
@@ -38,7 +38,7 @@ class Slot(msgspec.Struct, frozen=True, omit_defaults=True):
         lost_hold: a copy from before a restore, whose holds have yet to be put back.
 
         results: those of the checks of :attr:`entry`.
-        is_doubted: the registry may be wrong about the entry, so the host's callers get what the slot says.
+        is_doubted: the registry may be wrong about the entry, so the host's callers get what the row says.
         is_stopped: a local client has asked for the removal of the copy.
         renewed_s: when the client of a doubted entry has last tried to renew its lease.
         is_served: that was within the TTL. It stays false if the client returned only after contact did, because an
@@ -177,7 +177,7 @@ class Slot(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Situation(msgspec.Struct, frozen=True):
-    """What the decisions about a slot depend on, besides the slot and the stored entry.
+    """What the decisions about a row depend on, besides the row and the stored entry.
 
     Args:
         or_default: gives an entry that has no proof that of an open cluster, if the cluster has no tokens.
