@@ -181,9 +181,14 @@ async def healthz(call: Call) -> web.Response:
     return call.responses.build(200, b'{"status":"ok"}', JSON)
 
 
+def _lenient_option(call: Call, name: str) -> str | None:
+    """Return a query parameter of a route that ignores unknown ones, because probes and scrapers add their own."""
+    return dict(part.partition("=")[::2] for part in call.raw_query.split("&")).get(name)
+
+
 async def readyz(call: Call) -> web.Response:
     """Check readiness: 200, or 503 with the reasons. ``?for=dns|reads|writes`` checks only that kind of request."""
-    area = dict(part.partition("=")[::2] for part in call.raw_query.split("&")).get("for")
+    area = _lenient_option(call, "for")
     area = area and codec.ascii_lower(area)
     if area is not None and area not in READY_FOR:
         codec.reject("for", f"must be one of {', '.join(READY_FOR)}", area)
@@ -195,8 +200,10 @@ async def readyz(call: Call) -> web.Response:
 
 
 async def metrics(call: Call) -> web.Response:
-    """Get metrics in the Prometheus text format."""
-    of_services = await outages.metrics(call) + await calls.metrics(call)
+    """Get metrics in the Prometheus text format. ``?per_service=false`` leaves out those of the services."""
+    of_services = b""
+    if codec.query_flag("per_service", _lenient_option(call, "per_service") or "true"):
+        of_services = await outages.metrics(call) + await calls.metrics(call)
     return call.responses.build(200, call.app.metrics() + of_services, METRICS_TYPE)
 
 
@@ -259,6 +266,7 @@ HEALTH: Final = (
         "/metrics",
         GET=Endpoint(
             metrics,
+            query=frozenset({"per_service"}),
             responses={200: bytes},
             media="text/plain",
             permission="read",

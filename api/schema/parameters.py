@@ -78,6 +78,7 @@ QUERY: Final[dict[str, tuple[Schema, str]]] = {
         {"type": "string", "enum": ["services", "instances", "hosts"]},
         "Add counts, and list the most urgent of these first, as the web UI does",
     ),
+    "per_service": (_FLAG, "false: leave out the metrics of the services and their calls"),
     "planned": (_FLAG, "Whether somebody asked the instance to stop. If false, it counts as lost"),
     "port": (_TEXT, "Only the port with this name or number"),
     "prefix": (_FLAG, "Apply to all keys that start with the given key"),

@@ -56,6 +56,13 @@ def failed_suspects(store: Store, now_ms: int) -> set[Names]:
     return failed
 
 
+def _ids_by_service(instances: Iterable[Names]) -> dict[tuple[str, str], list[str]]:
+    ids: dict[tuple[str, str], list[str]] = {}
+    for namespace, service, id in instances:
+        ids.setdefault((namespace, service), []).append(id)
+    return ids
+
+
 class Survey:
     """The number of services in each state, and the health of the worst ``limits.SURVEY_SERVICES_MAX``.
 
@@ -65,10 +72,8 @@ class Survey:
 
     def __init__(self, store: Store, now_ms: int, suspects: Set[Names] = frozenset()) -> None:
         self._store = store
-        self._impaired = store.impaired  # a live view
-        self._suspects: dict[tuple[str, str], list[str]] = {}
-        for namespace, service, id in suspects:
-            self._suspects.setdefault((namespace, service), []).append(id)
+        self._impaired = _ids_by_service(store.impaired)
+        self._suspects = _ids_by_service(suspects)
         self._added: set[tuple[str, str]] = set()
         self._populated: Counter[str] = Counter()  # the added services with instances, by namespace
         self._now_ms = now_ms
@@ -76,7 +81,7 @@ class Survey:
         self._kept: dict[State, list[ServiceHealth]] = {state: [] for state in STATES}
 
     def add(self, service: ServiceState, loss: Loss | None, crashes: Crashes | None = None) -> None:
-        """Count a service once. Only one with instances that are not ready or suspect takes more than constant time."""
+        """Count a service once. The time that it takes follows its impaired instances."""
         key = (service.namespace, service.name)
         if key in self._added:
             return
@@ -110,15 +115,14 @@ class Survey:
             self._kept[state].append(ServiceHealth(*key, state, counts, loss, loop, sorted(hosts)))
 
     def _unready(self, service: ServiceState) -> list[Instance]:
-        if service.ready == len(service.instances):
-            return []
-        ids: Iterable[str] = service.instances
-        if len(self._impaired) < len(service.instances):
-            ids = [
-                id for namespace, name, id in self._impaired if namespace == service.namespace and name == service.name
-            ]
-        records = map(service.instances.get, ids)  # after a restore, the view is that of the former state
-        return [record.spec for record in records if record is not None and record.spec.status != "ready"]
+        def among(ids: Iterable[str]) -> list[Instance]:
+            records = map(service.instances.get, ids)
+            return [record.spec for record in records if record is not None and record.spec.status != "ready"]
+
+        unready = among(self._impaired.get((service.namespace, service.name), ()))
+        if len(unready) < len(service.instances) - service.ready:  # another has failed since the survey began
+            return among(service.instances)
+        return unready
 
     def _count_suspects(self, service: ServiceState) -> int:
         """Count only the ready ones: a drained suspect is no outage, and one that is not ready has failed already."""

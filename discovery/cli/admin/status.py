@@ -319,7 +319,7 @@ def _probe_node(id: str, url: str, token: str, timeout_s: float) -> NodeReport:
         with Client([url], token, timeout_s) as node:
             ready = node.send("GET", "/readyz", failover_on=frozenset())
             response = node.get(PATH)
-            metrics = node.get("/metrics")
+            metrics = node.get("/metrics?per_service=false")  # those would be thousands of lines to parse
             cluster = response.json() if response.ok else {}
             can_list = not (cluster and is_edge_without_leader(cluster))
             has_quotas = b"discovery_quota_limit" in metrics.body

@@ -10,6 +10,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from discovery import limits
 from discovery.command import MarkHost, MarkPorts, PortState, PutToken
 from discovery.feed import edge_frames
+from discovery.registry.outages import Survey
 from discovery.security import tokens
 from discovery.store import Store
 from harness.api.server import serving
@@ -92,6 +93,46 @@ async def test_healthy_services_beyond_the_limit_are_counted_once(client, monkey
     assert (await client.request("PUT", "/api/v1/namespaces/shop/services/empty", {})).status == 201
 
     assert await series(client, "services") == {"down": 1, "degraded": 1, "drained": 0, "ok": 5}
+
+
+async def test_survey_reads_only_the_impaired_instances(client, registry):
+    reads = []
+
+    class CountingDict(dict):
+        def get(self, id):
+            reads.append(id)
+            return super().get(id)
+
+    for service in range(10):
+        for number in range(10):
+            await add(client, f"shop/s{service}", "ready" if number else "not_ready", f"i{number}")
+    for state in registry.store.service_states("shop"):
+        state.instances = CountingDict(state.instances)
+
+    assert (await get(client, "outages"))["degraded"] == 10
+    assert reads == ["i0"] * 10
+
+
+async def test_survey_counts_an_instance_that_fails_during_a_pause(client, registry):
+    await add(client, "shop/cart")
+    survey = Survey(registry.store, registry.now_ms)
+    await add(client, "shop/cart", "not_ready")
+
+    survey.add(*registry.store.service_states("shop"), None)
+
+    assert survey.totals["down"] == 1
+
+
+@pytest.mark.parametrize(
+    ("query", "has_services"), [("", True), ("per_service=true", True), ("per_service=false", False)]
+)
+async def test_metrics_can_leave_out_the_services(client, query, has_services):
+    await add(client, "shop/cart")
+
+    response = await client.request("GET", f"/metrics?{query}")
+
+    assert response.status == 200
+    assert (b'service="cart"' in response.body) == has_services
 
 
 async def test_limited_token_sees_only_its_services_and_cannot_dismiss(registry, client):

@@ -71,7 +71,8 @@ def test_status_probes_every_node_and_prints_remedies(
     assert "problem  n3 is down: http://127.0.0.1:1: Connection refused\n         -> start it" in result.stdout
     assert "advice   n1 gets no response\n         -> check it" in result.stdout
     assert result.stdout.startswith("running, but needs attention: 3 problems\n")
-    assert [request.path for request in second_server.requests] == ["/readyz", "/api/v1/cluster", "/metrics"]
+    paths = [request.path for request in second_server.requests]
+    assert paths == ["/readyz", "/api/v1/cluster", "/metrics?per_service=false"]
 
 
 def test_api_on_another_hosts_loopback_is_only_advice(
@@ -264,7 +265,8 @@ def test_cut_off_edge_is_asked_nothing_that_it_would_forward(
 
     assert result.exit_code == 1
     assert result.stdout.startswith("BROKEN as seen from this host, whose edge is cut off")
-    assert {each.path for each in server.requests} == {"/api/v1/cluster", "/readyz", "/metrics", "/api/v1/holds"}
+    paths = {each.path for each in server.requests}
+    assert paths == {"/api/v1/cluster", "/readyz", "/metrics?per_service=false", "/api/v1/holds"}
 
 
 def test_edge_that_restarted_during_a_cut_shows_no_term_level_or_nodes(cli, server, cluster_status):
