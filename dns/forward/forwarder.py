@@ -203,7 +203,7 @@ class Forwarder:
 
         1. A query that has passed through this server, or through too many others, is in a loop.
         2. A cached response is returned at once. So is a stale one if all upstreams are down; they are still tried.
-        3. A client may have only as many queries waiting as there are free slots, so it cannot take the last slot.
+        3. A client may have only as many queries waiting as there are free places, so it cannot take the last one.
 
         Args:
             path: IDs of the discovery servers that the query passed through.

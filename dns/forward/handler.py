@@ -48,7 +48,7 @@ from discovery.dns.server.edns_options import packed_address
 from discovery.dns.server.responder import Responder
 from discovery.dns.server.site_clients import SiteClients
 from discovery.dns.transport.loop import Loop
-from discovery.dns.transport.mmsg import SLOTS
+from discovery.dns.transport.mmsg import BUFFER_COUNT
 from discovery.dns.zone import reverse
 from discovery.dns.zone.origin import Origin
 from discovery.dns.zone.zone import Zone
@@ -96,7 +96,7 @@ class ForwardHandler:
         self._names = ContainerNameHandler(responder, zone, clock, self._target, self._forward)
         random = secrets.SystemRandom().getrandbits
         self._listen = listen
-        self._chains: deque[tuple[tuple[Labels, int], Response]] = deque(maxlen=SLOTS)  # of the current batch
+        self._chains: deque[tuple[tuple[Labels, int], Response]] = deque(maxlen=BUFFER_COUNT)  # of the current batch
         self._files = list(filter(None, map(resolv_conf, settings.forward)))
         self._file_versions = file_changes.versions(self._files)
         self._names.search_domains = _search_domains(self._files)

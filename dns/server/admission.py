@@ -17,10 +17,10 @@ from discovery.dns.protocol import codes, edns, message, name
 from discovery.dns.protocol.message import Query
 from discovery.dns.protocol.sections import Response
 from discovery.dns.server.edns_options import packed_address
-from discovery.dns.server.rate_limit import serve_other_slots
+from discovery.dns.server.rate_limit import serve_other_buffers
 from discovery.dns.server.responder import Responder
 from discovery.dns.server.site_clients import ClientList
-from discovery.dns.transport.mmsg import Slots
+from discovery.dns.transport.mmsg import Buffers
 from discovery.dns.transport.tcp import MessageHandler
 from discovery.dns.transport.udp import Server
 from discovery.feed import frames
@@ -153,20 +153,20 @@ class AdmittingServer:
                 refusals.append((reply, address))
         return self._server.serve(permitted) + refusals
 
-    def serve_slots(self, slots: Slots, count: int) -> int:
-        """Like :meth:`serve`, for a ``recvmmsg`` buffer with one datagram per slot. Return how many got no response."""
-        clients = slots.clients(count)
+    def serve_buffers(self, buffers: Buffers, count: int) -> int:
+        """Like :meth:`serve`, for the buffers of one ``recvmmsg`` call. Return how many got no response."""
+        clients = buffers.clients(count)
         if self._are_known(clients):  # one call for the whole batch
-            return self._server.serve_slots(slots, count)
+            return self._server.serve_buffers(buffers, count)
         refusals = {}
-        for slot, client in enumerate(clients):
+        for index, client in enumerate(clients):
             if self._admission.admits(client):
                 continue
-            reply = self._admission.refusal(slots.datagrams[slot][: slots.sizes[slot]], client)
+            reply = self._admission.refusal(buffers.datagrams[index][: buffers.sizes[index]], client)
             if reply is not None:
-                refusals[slot] = reply
-        self._admission.responder.dropped -= len(refusals)  # the responder counts their empty slots as dropped
-        return serve_other_slots(self._server, slots, count, refusals)
+                refusals[index] = reply
+        self._admission.responder.dropped -= len(refusals)  # the responder counts their empty buffers as dropped
+        return serve_other_buffers(self._server, buffers, count, refusals)
 
 
 def _is_signed(packet: bytes) -> bool:

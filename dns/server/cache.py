@@ -49,10 +49,10 @@ _COMMON_FLAGS: Final = message.RD | message.AD | message.CD
 _EVICTED_SHARE: Final = 128  # a full cache frees 1/128 of its size at once, which takes about a millisecond
 # The memory that CPython needs besides the bytes of queries and responses.
 _STRING_BYTES: Final = 41  # the header of a bytes object, and its alignment
-_GROUP_BYTES: Final = 280  # the dictionary of a group, and its slot in the index
-_HOST_BYTES: Final = 200  # the name of a host's group, and its slot in the labels of its service
+_GROUP_BYTES: Final = 280  # the dictionary of a group, and its entry in the index
+_HOST_BYTES: Final = 200  # the name of a host's group, and its entry in the labels of its service
 _LABELS_BYTES: Final = 280  # the set of those labels
-_NEGATIVE_BYTES: Final = 240  # the supplier of a negative response, its slot in ``ready`` and its index entry
+_NEGATIVE_BYTES: Final = 240  # the supplier of a negative response, and its entries in ``ready`` and in the index
 _POSITIVE_BYTES: Final = 370  # the same for a positive response
 _SEQUENCE_BYTES: Final = 650  # the iterators of one sequence of a plan
 _CYCLE_BYTES: Final = 100

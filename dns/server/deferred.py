@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple, Protocol
 from discovery.dns.protocol import codes
 from discovery.dns.server.feed_client import SLICE_S
 from discovery.dns.server.responder import Responder, WaitingQuery
-from discovery.dns.transport.mmsg import Slots, decode_sender
+from discovery.dns.transport.mmsg import Buffers, decode_sender
 from discovery.dns.transport.tcp import ReplyChannel
 from discovery.dns.zone import build
 
@@ -68,20 +68,20 @@ class DeferringServer:
                 replies.append((reply, sender))
         return replies
 
-    def serve_slots(self, slots: Slots, count: int) -> int:
-        """Like :meth:`serve`, for a ``recvmmsg`` buffer with one datagram per slot. Return how many got no response."""
-        dropped = self._responder.serve_slots(slots, count)
+    def serve_buffers(self, buffers: Buffers, count: int) -> int:
+        """Like :meth:`serve`, for the buffers of one ``recvmmsg`` call. Return how many got no response."""
+        dropped = self._responder.serve_buffers(buffers, count)
         if not dropped or (self._only_postponed and not self._responder.postponed):
             return dropped
-        for slot in range(count):
-            if slots.lengths[slot] or slots.is_truncated(slot):
+        for index in range(count):
+            if buffers.lengths[index] or buffers.is_truncated(index):
                 continue
-            start = slots.starts[slot]
-            packet = slots.memory[start - 2 : start - 2 + slots.sizes[slot]]
-            reply = self._defer(packet, decode_sender(*slots.sender(slot)))
+            start = buffers.starts[index]
+            packet = buffers.memory[start - 2 : start - 2 + buffers.sizes[index]]
+            reply = self._defer(packet, decode_sender(*buffers.sender(index)))
             if reply:
-                slots.memory[start - 2 : start - 2 + len(reply)] = reply
-                slots.lengths[slot] = len(reply)
+                buffers.memory[start - 2 : start - 2 + len(reply)] = reply
+                buffers.lengths[index] = len(reply)
                 dropped -= 1
         return dropped
 

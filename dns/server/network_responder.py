@@ -17,7 +17,7 @@ from discovery.dns.protocol.message import Query
 from discovery.dns.protocol.sections import Response
 from discovery.dns.server.edns_options import packed_address
 from discovery.dns.server.responder import Responder
-from discovery.dns.transport.mmsg import Slots
+from discovery.dns.transport.mmsg import Buffers
 from discovery.dns.zone.audience import Audience, address_text, audience_of
 from discovery.dns.zone.catalog import Catalog
 from discovery.dns.zone.environment import seen_in
@@ -127,29 +127,29 @@ class NetworkResponder(Responder):
         if self.uses_tags:
             self._select_tag(self._tags.get(client) or self._classify(client, client))
 
-    def _start_slots(self, slots: Slots, count: int) -> Sequence[bytes] | None:
+    def _start_buffers(self, buffers: Buffers, count: int) -> Sequence[bytes] | None:
         zone = self._zone
         if zone is None:
-            return super()._start_slots(slots, count)
+            return super()._start_buffers(buffers, count)
         if zone.hosts.version != self._hosts_version or self._rosters.is_full or self._has_many_audiences:
             self._follow_hosts()
         self._fast_path.refresh(zone)
         if not self.uses_tags or not count:
             return None
         clients: Sequence[int | bytes]
-        if slots.address_bytes == _V4_BYTES:
-            clients = slots.address_prefixes(count)  # complete addresses, and much cheaper
+        if buffers.address_bytes == _V4_BYTES:
+            clients = buffers.address_prefixes(count)  # complete addresses, and much cheaper
         else:
-            clients = list(map(slots.client, range(count)))
+            clients = list(map(buffers.client, range(count)))
         try:
             # `itemgetter` looks up all clients in one call, but returns no tuple for a single one.
             tags = [self._tags[clients[0]]] if count == 1 else itemgetter(*clients)(self._tags)
         except KeyError:
-            tags = self._classify_slots(slots, clients)
+            tags = self._classify_buffers(buffers, clients)
         return tags
 
-    def _classify_slots(self, slots: Slots, clients: Sequence[int | bytes]) -> list[bytes]:
-        return [self._tags.get(key) or self._classify(slots.client(slot), key) for slot, key in enumerate(clients)]
+    def _classify_buffers(self, buffers: Buffers, clients: Sequence[int | bytes]) -> list[bytes]:
+        return [self._tags.get(key) or self._classify(buffers.client(index), key) for index, key in enumerate(clients)]
 
     def handle_datagram(self, packet: bytes) -> bytes | None:
         """Return the response to a datagram, or ``None``. Never raises."""

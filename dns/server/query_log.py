@@ -13,7 +13,7 @@ from typing import Any, Final
 from discovery.dns.protocol import codes, message, name, presentation
 from discovery.dns.server.deferred import DeferredHandler, Send
 from discovery.dns.server.edns_options import packed_address
-from discovery.dns.transport.mmsg import Slots
+from discovery.dns.transport.mmsg import Buffers
 from discovery.dns.transport.tcp import MessageHandler
 from discovery.dns.transport.udp import Server
 
@@ -81,13 +81,13 @@ class LoggedServer:
             _write(reply, packed_address(sender), "udp")
         return replies
 
-    def serve_slots(self, slots: Slots, count: int) -> int:
-        """Like :meth:`serve`, for a ``recvmmsg`` buffer with one datagram per slot. Return how many got no response."""
-        dropped = self._server.serve_slots(slots, count)
+    def serve_buffers(self, buffers: Buffers, count: int) -> int:
+        """Like :meth:`serve`, for the buffers of one ``recvmmsg`` call. Return how many got no response."""
+        dropped = self._server.serve_buffers(buffers, count)
         if admitted := self._log.admit(count - dropped):
-            for slot in [slot for slot in range(count) if slots.lengths[slot]][:admitted]:
-                start = slots.starts[slot] - 2
-                _write(slots.memory[start : start + slots.lengths[slot]], slots.client(slot), "udp")
+            for index in [index for index in range(count) if buffers.lengths[index]][:admitted]:
+                start = buffers.starts[index] - 2
+                _write(buffers.memory[start : start + buffers.lengths[index]], buffers.client(index), "udp")
         return dropped
 
 

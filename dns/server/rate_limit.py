@@ -27,7 +27,7 @@ from discovery.dns.protocol.message import Query
 from discovery.dns.protocol.sections import Response
 from discovery.dns.server.edns_options import packed_address
 from discovery.dns.server.responder import Responder
-from discovery.dns.transport.mmsg import Slots
+from discovery.dns.transport.mmsg import Buffers
 from discovery.dns.transport.udp import Server
 
 _WINDOW_S: Final = 1.0
@@ -113,7 +113,7 @@ class RateLimiter:
         Exempt clients are not counted, so they do not use up the limit of their network.
 
         Args:
-            prefixes: see :meth:`discovery.dns.transport.mmsg.Slots.address_prefixes`.
+            prefixes: see :meth:`discovery.dns.transport.mmsg.Buffers.address_prefixes`.
             size: the address size, 4 or 16 bytes.
             client: returns the complete address for an index.
         """
@@ -209,17 +209,17 @@ class RateLimitedServer:
                 slipped.append((reply, address))
         return self._server.serve(allowed) + slipped
 
-    def serve_slots(self, slots: Slots, count: int) -> int:
-        """Like :meth:`serve`, for a ``recvmmsg`` buffer with one datagram per slot. Return how many got no response."""
+    def serve_buffers(self, buffers: Buffers, count: int) -> int:
+        """Like :meth:`serve`, for the buffers of one ``recvmmsg`` call. Return how many got no response."""
         if not self._limiter.is_busy(count):
-            return self._server.serve_slots(slots, count)
+            return self._server.serve_buffers(buffers, count)
         replies = {}
-        limited = self._limiter.check_batch(slots.address_prefixes(count), slots.address_bytes, slots.client)
-        for slot, action in limited:
-            reply = self._limited_reply(action, slots.datagrams[slot][: slots.sizes[slot]], slots.client(slot))
+        limited = self._limiter.check_batch(buffers.address_prefixes(count), buffers.address_bytes, buffers.client)
+        for index, action in limited:
+            reply = self._limited_reply(action, buffers.datagrams[index][: buffers.sizes[index]], buffers.client(index))
             if reply is not None:
-                replies[slot] = reply
-        return serve_other_slots(self._server, slots, count, replies)
+                replies[index] = reply
+        return serve_other_buffers(self._server, buffers, count, replies)
 
     def _limited_reply(self, action: Action, packet: bytes, client: bytes) -> bytes | None:
         """Handle a query above the limit.
@@ -259,14 +259,14 @@ class RateLimitedServer:
         return message.encode_response(query, response, message.TCP_BYTES_MAX, opt)
 
 
-def serve_other_slots(server: Server, slots: Slots, count: int, replies: Mapping[int, bytes]) -> int:
-    """Give some slots their ``replies``, where ``b""`` is none, and serve the others. Return how many got none."""
-    for slot in replies:
-        slots.sizes[slot] = _IGNORED_SIZE
-    dropped = server.serve_slots(slots, count)
-    for slot, reply in replies.items():
+def serve_other_buffers(server: Server, buffers: Buffers, count: int, replies: Mapping[int, bytes]) -> int:
+    """Give some buffers their ``replies``, where ``b""`` is none, and serve the others. Return how many got none."""
+    for index in replies:
+        buffers.sizes[index] = _IGNORED_SIZE
+    dropped = server.serve_buffers(buffers, count)
+    for index, reply in replies.items():
         if reply:
-            slots.datagrams[slot].raw = reply
-            slots.lengths[slot] = len(reply)
+            buffers.datagrams[index].raw = reply
+            buffers.lengths[index] = len(reply)
             dropped -= 1
     return dropped

@@ -12,9 +12,8 @@ The first three see a query in lower case and without its cookie. Both are then 
 Loopback clients may get larger UDP responses than others. A cache hit does not look at the client, so a response that
 is too large for the others is never stored under the bytes of its query, but under a pair of them and the size limit.
 
-``serve`` and ``serve_slots`` take entire batches, so that counters are updated once per batch. A *slot* is the part of
-the ``recvmmsg`` buffer that holds one datagram, and a *body* is a message without its 2-byte ID. See
-``docs/internals/dns.md``.
+``serve`` and ``serve_buffers`` take entire batches, so that counters are updated once per batch. A *body* is a message
+without its 2-byte ID. See ``docs/internals/dns.md``.
 """
 
 from __future__ import annotations
@@ -39,7 +38,7 @@ from discovery.dns.protocol.sections import Response, RRSet
 from discovery.dns.server.cache import TAGGED, Key, ResponseCache, cache_key, common_form, cookie_reserve, set_size
 from discovery.dns.server.edns_options import EdnsOptions, packed_address
 from discovery.dns.server.fast_path import FastPath
-from discovery.dns.transport.mmsg import SLOT_BYTES, Slots
+from discovery.dns.transport.mmsg import BUFFER_BYTES, Buffers
 from discovery.dns.zone.build import SERVICE_ADDRESS, Build, IndexIncomplete
 from discovery.dns.zone.catalog import Catalog
 from discovery.dns.zone.instance import ENTIRE_SERVICE, rdata
@@ -148,7 +147,7 @@ class Responder:
 
         self.options = EdnsOptions(settings.node, cookies, wall_clock)
         self._address_of: Callable[[Any], bytes] = packed_address  # returns the packed address of ``_sender``
-        self._sender: Any = ("",)  # the current client: a socket address or a slot
+        self._sender: Any = ("",)  # the current client: a socket address, or the index of a buffer
         self._key_prefix = b""  # prefix of cache keys; identifies the client's network
         # By the EDNS size in wire format: the longest response, without its ID, to which a cookie can be added.
         self._bytes_before_cookie = {
@@ -233,34 +232,34 @@ class Responder:
                 replies.append((reply, address))
         return replies
 
-    def serve_slots(self, slots: Slots, count: int) -> int:
+    def serve_buffers(self, buffers: Buffers, count: int) -> int:
         """Overwrite the first ``count`` datagrams with their responses, keeping each ID. Never raises.
 
         This is the hottest loop of the worker. It handles cache hits inline, and reads each attribute once per batch.
         A cache entry is a function that returns the next response, or raises StopIteration at its use limit.
-        Return the number of slots without a response, whose length is set to 0.
+        Return the number of buffers without a response, whose length is set to 0.
         """
-        tags = self._start_slots(slots, count)
-        self._address_of = slots.client
-        datagrams = slots.datagrams
-        bodies = slots.bodies
-        questions = slots.questions
-        sizes = slots.sizes
-        lengths = slots.lengths
+        tags = self._start_buffers(buffers, count)
+        self._address_of = buffers.client
+        datagrams = buffers.datagrams
+        bodies = buffers.bodies
+        questions = buffers.questions
+        sizes = buffers.sizes
+        lengths = buffers.lengths
         find_entry = self._cache.ready.get
         misses = lowercase_hits = dropped = 0
         tag = b""
         reply: bytes | None
-        for slot in range(count):
-            key = body = datagrams[slot][2 : sizes[slot]]
+        for index in range(count):
+            key = body = datagrams[index][2 : sizes[index]]
             if tags:
-                tag = tags[slot]
+                tag = tags[index]
                 key = tag + body
             try:
                 next_reply = find_entry(key)
                 if next_reply is not None:
-                    reply = bodies[slot].raw = next_reply()
-                    lengths[slot] = len(reply) + 2
+                    reply = bodies[index].raw = next_reply()
+                    lengths[index] = len(reply) + 2
                     continue
 
                 reply = None
@@ -272,9 +271,9 @@ class Responder:
                         has_opt = body[_ARCOUNT_AT]
                         # Outside the name, only the EDNS size in a key can look like a lower-case letter.
                         if not has_opt or key[_UDP_SIZE_LOW] == body[_UDP_SIZE_LOW]:
-                            reply = bodies[slot].raw = next_reply()
-                            questions[slot].raw = body[_QUESTION_BEFORE_OPT if has_opt else _QUESTION]  # as it was sent
-                            lengths[slot] = len(reply) + 2
+                            reply = bodies[index].raw = next_reply()
+                            questions[index].raw = body[_QUESTION_BEFORE_OPT if has_opt else _QUESTION]  # as sent
+                            lengths[index] = len(reply) + 2
                             lowercase_hits += 1
                             continue
                     if body not in self._forwarded_queries:
@@ -286,17 +285,17 @@ class Responder:
 
             misses += 1
             if reply is None:
-                self._sender = slot
+                self._sender = index
                 if tags:
                     self._select_tag(tag)
-                if sizes[slot] < SLOT_BYTES or not slots.is_truncated(slot):
+                if sizes[index] < BUFFER_BYTES or not buffers.is_truncated(index):
                     reply = self._on_miss(body)
                 if not reply:
                     dropped += 1
-                    lengths[slot] = 0
+                    lengths[index] = 0
                     continue
-            bodies[slot].raw = reply
-            lengths[slot] = len(reply) + 2
+            bodies[index].raw = reply
+            lengths[index] = len(reply) + 2
 
         self.cache_hits += count - misses - lowercase_hits
         self.lowercase_hits += lowercase_hits
@@ -321,13 +320,13 @@ class Responder:
             return None
         return packet[:2] + reply
 
-    def _start_slots(self, slots: Slots, count: int) -> Sequence[bytes] | None:
+    def _start_buffers(self, buffers: Buffers, count: int) -> Sequence[bytes] | None:
         """Start a batch. Return the prefix of each client's cache keys, or ``None`` if all get the same responses."""
         self._start_batch()
         return None
 
     def _select_tag(self, tag: bytes) -> None:
-        """Switch to the clients whose cache keys start with ``tag``, one of the results of :meth:`_start_slots`."""
+        """Switch to the clients whose cache keys start with ``tag``, one of the results of :meth:`_start_buffers`."""
         self._key_prefix = tag
 
     def _start_batch(self) -> None:
@@ -597,9 +596,9 @@ class Responder:
     def _udp_bytes_max(self, client_size: int, client: bytes = b"") -> int:
         """Return the client's EDNS size up to the server's. Loopback neither fragments nor reaches another host."""
         is_loopback = client[0] == 127 if len(client) == 4 else client == _IPV6_LOOPBACK
-        default_size = SLOT_BYTES if is_loopback else limits.DNS_UDP_BYTES_DEFAULT
+        default_size = BUFFER_BYTES if is_loopback else limits.DNS_UDP_BYTES_DEFAULT
         own_size = self.settings.udp_max or default_size
-        return max(edns.SIZE_MIN, min(client_size, own_size, SLOT_BYTES))
+        return max(edns.SIZE_MIN, min(client_size, own_size, BUFFER_BYTES))
 
     def _opt(self, query: Query, response: Response) -> bytes:
         """Return the OPT record for the response, or ``b""`` if the query had none."""

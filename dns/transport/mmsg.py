@@ -4,9 +4,9 @@ The buffer layout (a 64-byte ``mmsghdr`` and a 16-byte ``iovec``) is that of 64-
 against the ctypes declarations and then tested on a loopback socket. If either fails, :func:`is_supported` returns
 false and the caller uses plain socket calls.
 
-Each datagram of a batch has a fixed-size *slot* in one buffer. A response overwrites its query, and reuses the query's
-ID, address and control message. Buffer addresses are computed once, so every buffer must live as long as its
-:class:`Slots`.
+Each datagram of a batch has a fixed-size buffer in one memory map. A response overwrites its query, and reuses the
+query's ID, address and control message. Buffer addresses are computed once, so every buffer must live as long as its
+:class:`Buffers`.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from typing import Any, Final
 
 from discovery import limits
 
-SLOTS: Final = 64  # larger batches are no faster and would delay registry changes
-SLOT_BYTES: Final = limits.DNS_UDP_BYTES_MAX
+BUFFER_COUNT: Final = 64  # larger batches are no faster and would delay registry changes
+BUFFER_BYTES: Final = limits.DNS_UDP_BYTES_MAX
 VIEW_OFFSETS: Final = (0, 2, 12)
 CONTROL_BYTES: Final = 64  # enough for one IP_PKTINFO (32) or IPV6_PKTINFO (40)
 _NAME_BYTES: Final = {socket.AF_INET: 16, socket.AF_INET6: 28}  # struct sockaddr_in, sockaddr_in6
@@ -103,17 +103,17 @@ def check_layout() -> None:
         raise Unsupported(f"unexpected struct layout: {', '.join(mismatches)}")
 
 
-def slot_views(memory: mmap.mmap, offset: int) -> list[Any]:
-    """Return a view of each slot from ``offset`` on. Assigning bytes to its ``raw`` overwrites the start of a view.
+def buffer_views(memory: mmap.mmap, offset: int) -> list[Any]:
+    """Return a view of each buffer from ``offset`` on. Assigning bytes to its ``raw`` overwrites the start of a view.
 
     That takes a third of the time of assigning to a slice of ``memory``. The views are ctypes arrays of
     characters. Their slices are bytes, although the type stubs say lists.
     """
-    array = ctypes.c_char * (SLOT_BYTES - offset)
-    return [array.from_buffer(memory, start) for start in range(offset, len(memory), SLOT_BYTES)]
+    array = ctypes.c_char * (BUFFER_BYTES - offset)
+    return [array.from_buffer(memory, start) for start in range(offset, len(memory), BUFFER_BYTES)]
 
 
-class Slots:
+class Buffers:
     """The buffers for one batch of datagrams on one socket, with methods to receive and send the batch.
 
     Args:
@@ -121,10 +121,10 @@ class Slots:
         control: whether to receive control messages (IP_PKTINFO) and send them back.
 
     Attributes:
-        memory: the datagrams. Slot ``n`` starts at ``starts[n] - 2``, so ``starts`` point just after the message ID.
-        datagrams, bodies, questions: :func:`slot_views` from the start, after the ID, and after the DNS header.
+        memory: the datagrams. Buffer ``n`` starts at ``starts[n] - 2``, so ``starts`` point just after the message ID.
+        datagrams, bodies, questions: :func:`buffer_views` from the start, after the ID, and after the DNS header.
         sizes: the size of each datagram from the last :meth:`receive`.
-        lengths: the bytes to send from each slot, or 0 for none. Set them before :meth:`send`.
+        lengths: the bytes to send from each buffer, or 0 for none. Set them before :meth:`send`.
         lost: responses that the kernel did not accept.
         address_bytes: the size of a client address, 4 or 16.
 
@@ -137,18 +137,18 @@ class Slots:
         libc = _libc()
         self.lost = 0
         self.sizes: list[int] = []
-        self.memory = mmap.mmap(-1, SLOTS * SLOT_BYTES)
-        self.starts = [slot * SLOT_BYTES + 2 for slot in range(SLOTS)]
-        self.datagrams, self.bodies, self.questions = (slot_views(self.memory, offset) for offset in VIEW_OFFSETS)
+        self.memory = mmap.mmap(-1, BUFFER_COUNT * BUFFER_BYTES)
+        self.starts = [index * BUFFER_BYTES + 2 for index in range(BUFFER_COUNT)]
+        self.datagrams, self.bodies, self.questions = (buffer_views(self.memory, offset) for offset in VIEW_OFFSETS)
         self._fd = sock.fileno()
         self._recvmmsg, self._sendmmsg = libc.recvmmsg, libc.sendmmsg
         self._control = control
         self._lay_out(_NAME_BYTES[socket.AddressFamily(sock.family)])
         start, end = _ADDRESS[socket.AddressFamily(sock.family)]
         self.address_bytes = end - start
-        self._clients = [self._addresses[slot * _NAME_STRIDE :][start:end] for slot in range(SLOTS)]
+        self._clients = [self._addresses[index * _NAME_STRIDE :][start:end] for index in range(BUFFER_COUNT)]
         layout = f"{start}x{end - start}s{_NAME_STRIDE - end}x"
-        self._read_clients = [struct.Struct(layout * count).unpack_from for count in range(SLOTS + 1)]
+        self._read_clients = [struct.Struct(layout * count).unpack_from for count in range(BUFFER_COUNT + 1)]
         words = self._addresses.cast("I") if self.address_bytes == 4 else self._addresses.cast("Q")
         self._prefixes = words[start // words.itemsize :: _NAME_STRIDE // words.itemsize]
 
@@ -159,25 +159,25 @@ class Slots:
         """
         self._pinned: list[ctypes.c_char] = []  # an exported buffer cannot be closed or moved
         base = self._address(self.memory)
-        self._names = ctypes.create_string_buffer(SLOTS * _NAME_STRIDE)
+        self._names = ctypes.create_string_buffer(BUFFER_COUNT * _NAME_STRIDE)
         self._addresses = memoryview(self._names).cast("B")
-        self._controls = ctypes.create_string_buffer(SLOTS * CONTROL_BYTES)
-        self._received, self._sent = bytearray(SLOTS * 64), bytearray(SLOTS * 64)
-        self._receive_iovecs, self._send_iovecs = bytearray(SLOTS * 16), bytearray(SLOTS * 16)
+        self._controls = ctypes.create_string_buffer(BUFFER_COUNT * CONTROL_BYTES)
+        self._received, self._sent = bytearray(BUFFER_COUNT * 64), bytearray(BUFFER_COUNT * 64)
+        self._receive_iovecs, self._send_iovecs = bytearray(BUFFER_COUNT * 16), bytearray(BUFFER_COUNT * 16)
         for headers, vectors in ((self._received, self._receive_iovecs), (self._sent, self._send_iovecs)):
-            rows, parts = (_Mmsghdr * SLOTS).from_buffer(headers), (_Iovec * SLOTS).from_buffer(vectors)
+            rows, parts = (_Mmsghdr * BUFFER_COUNT).from_buffer(headers), (_Iovec * BUFFER_COUNT).from_buffer(vectors)
             vectors_at = self._address(vectors)
-            for slot in range(SLOTS):
-                parts[slot].iov_base, parts[slot].iov_len = base + slot * SLOT_BYTES, SLOT_BYTES
-                row = rows[slot].msg_hdr
-                row.msg_name = ctypes.addressof(self._names) + slot * _NAME_STRIDE
+            for index in range(BUFFER_COUNT):
+                parts[index].iov_base, parts[index].iov_len = base + index * BUFFER_BYTES, BUFFER_BYTES
+                row = rows[index].msg_hdr
+                row.msg_name = ctypes.addressof(self._names) + index * _NAME_STRIDE
                 row.msg_namelen = name_bytes
-                row.msg_iov, row.msg_iovlen = vectors_at + slot * 16, 1
+                row.msg_iov, row.msg_iovlen = vectors_at + index * 16, 1
                 if self._control:
-                    row.msg_control = ctypes.addressof(self._controls) + slot * CONTROL_BYTES
+                    row.msg_control = ctypes.addressof(self._controls) + index * CONTROL_BYTES
                     row.msg_controllen = CONTROL_BYTES
         self._receive_at, sent_at = self._address(self._received), self._address(self._sent)
-        self._send_at = [sent_at + slot * 64 for slot in range(SLOTS)]
+        self._send_at = [sent_at + index * 64 for index in range(BUFFER_COUNT)]
         self._create_views()
 
     def _address(self, buffer: mmap.mmap | bytearray) -> int:
@@ -195,11 +195,11 @@ class Slots:
         self.lengths = memoryview(self._send_iovecs).cast("Q")[1::2]
 
     def receive(self) -> int:
-        """Receive up to :data:`SLOTS` datagrams and return their count. Never raises or blocks."""
+        """Receive up to :data:`BUFFER_COUNT` datagrams and return their count. Never raises or blocks."""
         self._namelens[:] = self._namelens_full  # the kernel overwrites these lengths
         if self._control:
             self._controllens[:] = self._controllens_full
-        count: int = self._recvmmsg(self._fd, self._receive_at, SLOTS, socket.MSG_DONTWAIT, None)
+        count: int = self._recvmmsg(self._fd, self._receive_at, BUFFER_COUNT, socket.MSG_DONTWAIT, None)
         if count <= 0:  # EAGAIN, or an error caused by an earlier response
             return 0
         self.sizes = self._msg_lens[:count].tolist()
@@ -214,41 +214,41 @@ class Slots:
         return prefixes
 
     def clients(self, count: int) -> tuple[bytes, ...]:
-        """Return :meth:`client` for the first ``count`` slots, in a single call."""
+        """Return :meth:`client` for the first ``count`` buffers, in a single call."""
         return self._read_clients[count](self._addresses)
 
-    def client(self, slot: int) -> bytes:
+    def client(self, index: int) -> bytes:
         """Return the datagram's source address, 4 or 16 bytes."""
-        return self._clients[slot].tobytes()
+        return self._clients[index].tobytes()
 
-    def is_truncated(self, slot: int) -> bool:
-        """Return whether the datagram was longer than a slot. Its prefix may look valid but must not be used."""
-        return bool(self._flags[slot] & socket.MSG_TRUNC)
+    def is_truncated(self, index: int) -> bool:
+        """Return whether the datagram was longer than a buffer. Its prefix may look valid but must not be used."""
+        return bool(self._flags[index] & socket.MSG_TRUNC)
 
-    def sender(self, slot: int) -> tuple[bytes, bytes]:
+    def sender(self, index: int) -> tuple[bytes, bytes]:
         """Return the raw socket address and control messages of a datagram."""
-        name, control = slot * _NAME_STRIDE, slot * CONTROL_BYTES
-        control_bytes = self._controllens[slot] if self._control else 0
-        return self._names.raw[name : name + self._namelens[slot]], self._controls.raw[
+        name, control = index * _NAME_STRIDE, index * CONTROL_BYTES
+        control_bytes = self._controllens[index] if self._control else 0
+        return self._names.raw[name : name + self._namelens[index]], self._controls.raw[
             control : control + control_bytes
         ]
 
     def send(self, count: int, *, gaps: bool) -> None:
-        """Send the responses in the first ``count`` slots. Set ``gaps`` if any length is 0. Never raises."""
+        """Send the responses in the first ``count`` buffers. Set ``gaps`` if any length is 0. Never raises."""
         if self._control:
             self._controllens_sent[:count] = self._controllens[:count]
         if not gaps:
             self._send_run(0, count)
             return
         first = 0
-        for slot, length in enumerate(self.lengths[:count].tolist()):
+        for index, length in enumerate(self.lengths[:count].tolist()):
             if not length:
-                self._send_run(first, slot)
-                first = slot + 1
+                self._send_run(first, index)
+                first = index + 1
         self._send_run(first, count)
 
     def _send_run(self, first: int, end: int) -> None:
-        """Send a range of slots. The kernel stops at a message that fails (port 0, EPERM, ENOBUFS, EAGAIN); skip it."""
+        """Send a range of buffers. Skip a message at which the kernel stops (port 0, EPERM, ENOBUFS, EAGAIN)."""
         while first < end:
             sent: int = self._sendmmsg(self._fd, self._send_at[first], end - first, socket.MSG_DONTWAIT)
             if sent <= 0:
@@ -273,20 +273,20 @@ def _self_test() -> bool:
     ):
         server.bind(("127.0.0.1", 0))
         client.settimeout(_PROBE_WAIT_MS / 1000)
-        slots = Slots(server, control=False)
-        for datagram in (b"first", b"x" * (SLOT_BYTES + 1), b"second"):
+        buffers = Buffers(server, control=False)
+        for datagram in (b"first", b"x" * (BUFFER_BYTES + 1), b"second"):
             client.sendto(datagram, server.getsockname())
         poll = select.poll()
         poll.register(server, select.POLLIN)
         poll.poll(_PROBE_WAIT_MS)
-        if slots.receive() != 3 or slots.sizes != [5, SLOT_BYTES, 6]:
+        if buffers.receive() != 3 or buffers.sizes != [5, BUFFER_BYTES, 6]:
             return False
-        if [slots.is_truncated(slot) for slot in range(3)] != [False, True, False]:
+        if [buffers.is_truncated(index) for index in range(3)] != [False, True, False]:
             return False
-        for slot, length in enumerate((5, 0, 3)):
-            slots.lengths[slot] = length
-        slots.send(3, gaps=True)
-        return [client.recv(100), client.recv(100)] == [b"first", b"sec"] and not slots.lost
+        for index, length in enumerate((5, 0, 3)):
+            buffers.lengths[index] = length
+        buffers.send(3, gaps=True)
+        return [client.recv(100), client.recv(100)] == [b"first", b"sec"] and not buffers.lost
 
 
 def decode_sender(address: bytes, control: bytes) -> Any:

@@ -12,12 +12,12 @@ from typing import Any, Final, Protocol
 from discovery import limits
 from discovery.dns.transport import mmsg
 from discovery.dns.transport.loop import READ, Loop
-from discovery.dns.transport.mmsg import Slots
+from discovery.dns.transport.mmsg import Buffers
 from discovery.system import socket_keeper
 
 logger: Final = logging.getLogger(__name__)
 
-BATCH: Final = mmsg.SLOTS
+BATCH: Final = mmsg.BUFFER_COUNT
 _BATCHES_PER_EVENT: Final = 4  # about a millisecond; then registry changes, TCP and timers are handled
 _BUSY_BATCH: Final = 8  # after this many datagrams more have probably arrived, and reading is cheaper than polling
 _EVENT_S: Final = 0.005  # expensive queries end the event after fewer batches
@@ -31,7 +31,7 @@ class Server(Protocol):
     def serve(self, batch: list[tuple[bytes, Any]]) -> list[tuple[bytes, Any]]:
         """Return the responses, each with its destination. Dropped datagrams are omitted."""
 
-    def serve_slots(self, slots: Slots, count: int) -> int:
+    def serve_buffers(self, buffers: Buffers, count: int) -> int:
         """Overwrite the first ``count`` datagrams with responses and set their lengths. Return how many got none."""
 
 
@@ -41,20 +41,20 @@ class BatchedExchange:
     def __init__(self, sock: socket.socket, server: Server, *, wildcard: bool) -> None:
         if not mmsg.is_supported():
             raise mmsg.Unsupported("recvmmsg and sendmmsg failed the self-test")
-        self._slots = Slots(sock, control=wildcard)
-        self._serve = server.serve_slots
+        self._buffers = Buffers(sock, control=wildcard)
+        self._serve = server.serve_buffers
 
     @property
     def lost(self) -> int:
         """The number of responses that the kernel did not accept."""
-        return self._slots.lost
+        return self._buffers.lost
 
     def run_batch(self) -> int:
         """Receive, handle and send one batch. Return the number of datagrams received."""
-        slots = self._slots
-        count = slots.receive()
+        buffers = self._buffers
+        count = buffers.receive()
         if count:
-            slots.send(count, gaps=self._serve(slots, count) > 0)
+            buffers.send(count, gaps=self._serve(buffers, count) > 0)
         return count
 
 

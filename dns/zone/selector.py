@@ -49,7 +49,7 @@ _CELL_BYTES: Final = 1_200
 _MEMBER_BYTES: Final = 90  # an instance or a record in a cell
 _GROUP_BYTES: Final = 1_800
 _PART_BYTES: Final = 500
-_SLOT_BYTES: Final = 16  # an item in the merged lists of a group
+_MERGED_ITEM_BYTES: Final = 16  # an item in the merged lists of a group
 _CACHED_PROFILES_MAX: Final = 16
 _ADDRESSES: Final = attrgetter("addresses")
 _PRIORITY: Final = attrgetter("priority")
@@ -296,7 +296,7 @@ class Pool:
         self._filter = tags
         for key, cell in everyone._cells.items():
             self._untested[key] = _Untested(list(cell.instances.elements), len(cell.instances))
-        self._charge(self._untested_count() * _SLOT_BYTES)
+        self._charge(self._untested_count() * _MERGED_ITEM_BYTES)
 
     def _untested_count(self) -> int:
         return sum([len(untested.instances) for untested in self._untested.values()])
@@ -324,7 +324,7 @@ class Pool:
         self._untested = {key: untested for key, untested in self._untested.items() if untested.instances}
         if not self._untested:
             self._filter = None
-        self._charge(size - (before - self._untested_count()) * _SLOT_BYTES)
+        self._charge(size - (before - self._untested_count()) * _MERGED_ITEM_BYTES)
         self.drop_plans()
 
     def remove(self, instance: PublishedInstance, key: _CellKey) -> None:
@@ -380,7 +380,7 @@ class Pool:
         self._plans[key] = plan
         size = _PART_BYTES
         for group in plan.groups if plan is not None else ():
-            size += _GROUP_BYTES + group.parts * _PART_BYTES + min(group.items, MERGED_MAX) * _SLOT_BYTES
+            size += _GROUP_BYTES + group.parts * _PART_BYTES + min(group.items, MERGED_MAX) * _MERGED_ITEM_BYTES
         self._plan_bytes += size
         self._charge(size)
         return plan

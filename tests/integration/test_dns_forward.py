@@ -470,7 +470,7 @@ def test_tcp_queries_beyond_deferred_limit_wait(workers: Workers) -> None:
             assert {int.from_bytes(read_framed(sock)[:2], "big") for _ in names} == set(range(150))
 
 
-def test_one_client_cannot_take_all_forwarding_slots(workers: Workers) -> None:
+def test_one_client_cannot_fill_the_forwarder(workers: Workers) -> None:
     with upstream(silent) as server:
         worker, _ = workers(server.address)
         with worker.udp() as greedy, socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as modest:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
-from discovery.dns.transport.mmsg import SLOTS, Slots
+from discovery.dns.transport.mmsg import BUFFER_COUNT, Buffers
 
 _SO_TIMESTAMPNS: Final = 35  # asm-generic/socket.h
 _IP_PKTINFO: Final = 8  # linux/in.h
@@ -56,25 +56,25 @@ class Generator:
         self._networks = networks
         self._lost_after_ms = 1000 * lost_after_s
         self._address = ("127.0.0.1", port)
-        self._slots = []
+        self._buffers = []
         self._queries, self._position = queries, start
         self._poll = select.poll()
         for number, sock in enumerate(self._socks, 1):
             sock.bind(("0.0.0.0" if networks else source or f"127.{number}.0.1", 0))  # noqa: S104 -- receives responses to all of 127/8
             if networks:
                 sock.setsockopt(socket.IPPROTO_IP, _IP_PKTINFO, 1)
-            self._slots.append(self._make_slots(sock, port, networks))
+            self._buffers.append(self._make_buffers(sock, port, networks))
             self._poll.register(sock, select.POLLIN)
 
     @staticmethod
-    def _make_slots(sock: socket.socket, port: int, networks: bool) -> Slots:
-        """Return slots that are addressed to the server even before they have received anything."""
-        slots = Slots(sock, control=networks)
+    def _make_buffers(sock: socket.socket, port: int, networks: bool) -> Buffers:
+        """Return buffers that are addressed to the server even before they have received anything."""
+        buffers = Buffers(sock, control=networks)
         address = struct.pack("=H", socket.AF_INET) + struct.pack("!H", port) + socket.inet_aton("127.0.0.1") + bytes(8)
-        stride = len(slots._names) // SLOTS
-        for slot in range(SLOTS):
-            slots._names[slot * stride : slot * stride + len(address)] = address  # type: ignore[call-overload]
-        return slots
+        stride = len(buffers._names) // BUFFER_COUNT
+        for index in range(BUFFER_COUNT):
+            buffers._names[index * stride : index * stride + len(address)] = address  # type: ignore[call-overload]
+        return buffers
 
     def _next(self, count: int) -> Sequence[bytes]:
         if self._position + count > len(self._queries):
@@ -99,41 +99,41 @@ class Generator:
         deadline = time.monotonic() + seconds
         while time.monotonic() < deadline:
             background()
-            received = sum(map(self._exchange, self._slots))
+            received = sum(map(self._exchange, self._buffers))
             responses += received
             if not received and not self._poll.poll(self._lost_after_ms):
                 self._prime()
         return responses + self._drain()
 
-    def _exchange(self, slots: Slots) -> int:
-        count = slots.receive()
-        self._fill_slots(slots, self._next(count))
+    def _exchange(self, buffers: Buffers) -> int:
+        count = buffers.receive()
+        self._fill_buffers(buffers, self._next(count))
         if count:
-            slots.send(count, gaps=False)
+            buffers.send(count, gaps=False)
         return count
 
-    def _fill_slots(self, slots: Slots, packets: Sequence[bytes]) -> None:
-        memory = slots.memory
-        for slot, packet in enumerate(packets):
-            start = slots.starts[slot] - 2
+    def _fill_buffers(self, buffers: Buffers, packets: Sequence[bytes]) -> None:
+        memory = buffers.memory
+        for index, packet in enumerate(packets):
+            start = buffers.starts[index] - 2
             memory[start : start + len(packet)] = packet
-            slots.lengths[slot] = len(packet)
+            buffers.lengths[index] = len(packet)
 
     def _drain(self) -> int:
         """Read the responses still in flight, so that they do not count in the next round."""
         responses = 0
         while responses < len(self._socks) * self._outstanding and self._poll.poll(self._lost_after_ms):
-            responses += sum(slots.receive() for slots in self._slots)
+            responses += sum(buffers.receive() for buffers in self._buffers)
         return responses
 
     def burst(self, count: int) -> None:
         """Discard pending responses and send ``count`` queries, spread over the sockets."""
-        for slots in self._slots:
-            slots.receive()
-        share = min(SLOTS, -(-count // len(self._slots)))
-        for slots in self._slots[: -(-count // share)]:
-            self._fill_slots(slots, self._next(share))
-            slots.send(share, gaps=False)
+        for buffers in self._buffers:
+            buffers.receive()
+        share = min(BUFFER_COUNT, -(-count // len(self._buffers)))
+        for buffers in self._buffers[: -(-count // share)]:
+            self._fill_buffers(buffers, self._next(share))
+            buffers.send(share, gaps=False)
 
     def close(self) -> None:
         for sock in self._socks:

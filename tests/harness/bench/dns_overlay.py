@@ -22,7 +22,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from discovery.dns.transport.mmsg import SLOTS
+from discovery.dns.transport.mmsg import BUFFER_COUNT
 from discovery.feed import consul_keys, frames
 from discovery.model import Instance
 from discovery.traffic import reach
@@ -39,7 +39,7 @@ IN_CONTAINER: Final = "127.17.0.2"
 OWN_HOST: Final = consul_keys.own_host_instance(
     Host("n1", "192.0.2.1", HostNetwork(bridges=("127.17.0.0/16",), has_overlay=True, tracks_containers=True))
 )
-_SERVICES: Final = range(ROUNDS * SLOTS)
+_SERVICES: Final = range(ROUNDS * BUFFER_COUNT)
 _HEALTHY, _WITH_SUSPECT = _SERVICES[::2], _SERVICES[1::2]
 
 
@@ -125,13 +125,13 @@ def _queries(services: Sequence[int], prefix: str = "", rtype: str = "A") -> lis
 
 def _hit(packets: list[bytes], client: str, burst: int, side: _Side, turn: int) -> float:
     side.put()
-    return side.cost_us(packets[: 2 * SLOTS] if burst == 1 else packets, client, burst)
+    return side.cost_us(packets[: 2 * BUFFER_COUNT] if burst == 1 else packets, client, burst)
 
 
 def _miss(services: Sequence[int], side: _Side, turn: int) -> float:
     changed = services[turn::ROUNDS]
     side.change(changed)
-    return side.cost_us(_queries(changed), IN_CONTAINER, SLOTS)
+    return side.cost_us(_queries(changed), IN_CONTAINER, BUFFER_COUNT)
 
 
 def _cases() -> Iterator[tuple[str, Callable[[_Side, int], float]]]:
@@ -139,8 +139,8 @@ def _cases() -> Iterator[tuple[str, Callable[[_Side, int], float]]]:
         packets = _queries(services)
         yield f"{label}: first query for the service", partial(_miss, services)
         yield f"{label}: first query after a change", partial(_miss, services)
-        yield f"{label}: from a container", partial(_hit, packets, IN_CONTAINER, SLOTS)
-        yield f"{label}: from the host", partial(_hit, packets, ON_HOST, SLOTS)
+        yield f"{label}: from a container", partial(_hit, packets, IN_CONTAINER, BUFFER_COUNT)
+        yield f"{label}: from the host", partial(_hit, packets, ON_HOST, BUFFER_COUNT)
         yield f"{label}: lone query", partial(_hit, packets, IN_CONTAINER, 1)
     rng = random.Random(1)  # noqa: S311 -- not used for secrets
     mixed = _SERVICES[: len(_HEALTHY)]
@@ -151,7 +151,7 @@ def _cases() -> Iterator[tuple[str, Callable[[_Side, int], float]]]:
         "random letter case": [random_case(packet, rng) for packet in _queries(mixed)],
     }
     for label, packets in others.items():
-        yield label, partial(_hit, packets, IN_CONTAINER, SLOTS)
+        yield label, partial(_hit, packets, IN_CONTAINER, BUFFER_COUNT)
 
 
 def overlay_costs(plain_python: Path = PROGRAM_PYTHON) -> Iterator[Cost]:

@@ -11,12 +11,12 @@ from itertools import islice, repeat
 from typing import Final
 
 from discovery.dns.server.rate_limit import DEFERRED_MAX, RateLimitedServer, RateLimiter
-from discovery.dns.transport.mmsg import SLOTS, Slots
+from discovery.dns.transport.mmsg import BUFFER_COUNT, Buffers
 from harness.bench.dns_sample import INSTANCES, SUFFIX, random_case, record
 from harness.fakes.dns_case import Registry, query_packet, responder
 
 _BATCHES: Final = 400
-Serve = Callable[[Slots, int], int]
+Serve = Callable[[Buffers, int], int]
 
 
 def response_costs() -> Iterator[tuple[str, float]]:
@@ -33,45 +33,45 @@ def response_costs() -> Iterator[tuple[str, float]]:
         "name outside the zone (general path)": [query_packet(f"svc{number}.example.com") for number in range(64)],
     }
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
-        slots = Slots(sock, control=False)
-        _set_source_addresses(slots)
+        buffers = Buffers(sock, control=False)
+        _set_source_addresses(buffers)
         for kind, packets in kinds.items():
             for _ in range(16):  # cache every rotation
                 for packet in packets:
                     server.handle_datagram(packet)
-            yield kind, _cost_us(repeat(packets), slots, server.serve_slots)
+            yield kind, _cost_us(repeat(packets), buffers, server.serve_buffers)
         flood = ([query_packet(f"x{rng.getrandbits(40):x}.{SUFFIX}") for _ in names] for _ in range(_BATCHES))
-        yield "NXDOMAIN, a new name each time", _cost_us(flood, slots, server.serve_slots)
+        yield "NXDOMAIN, a new name each time", _cost_us(flood, buffers, server.serve_buffers)
         packets = kinds["cache hit"]
         limiter = RateLimiter(1, 0, ("10.0.0.0/8",), lambda: 0.0)
         limiter._rate = 10**9
         limiter.is_busy = lambda count: True  # type: ignore[method-assign]
-        limited = RateLimitedServer(server, server, limiter).serve_slots
-        yield "cache hit with rate limiting", _cost_us(repeat(packets), slots, limited, DEFERRED_MAX // SLOTS)
+        limited = RateLimitedServer(server, server, limiter).serve_buffers
+        yield "cache hit with rate limiting", _cost_us(repeat(packets), buffers, limited, DEFERRED_MAX // BUFFER_COUNT)
         server._cache.put_all = lambda *rest: None  # type: ignore[method-assign]
         server._cache.clear()
-        yield "cache miss, 5 A records in all 5 rotations", _cost_us(repeat(packets), slots, server.serve_slots)
+        yield "cache miss, 5 A records in all 5 rotations", _cost_us(repeat(packets), buffers, server.serve_buffers)
 
 
-def _set_source_addresses(slots: Slots) -> None:
-    """Give each slot a source address in a different network."""
-    stride = len(slots._names) // SLOTS
-    for slot in range(SLOTS):
-        address = struct.pack("=H", socket.AF_INET) + bytes((0, 7, 127, 1, slot, 1))
-        slots._names[slot * stride : slot * stride + len(address)] = address  # type: ignore[call-overload]
+def _set_source_addresses(buffers: Buffers) -> None:
+    """Give each buffer a source address in a different network."""
+    stride = len(buffers._names) // BUFFER_COUNT
+    for index in range(BUFFER_COUNT):
+        address = struct.pack("=H", socket.AF_INET) + bytes((0, 7, 127, 1, index, 1))
+        buffers._names[index * stride : index * stride + len(address)] = address  # type: ignore[call-overload]
 
 
-def _cost_us(batches: Iterable[Sequence[bytes]], slots: Slots, serve: Serve, period: int = 1) -> float:
-    """Return microseconds per response in the fastest batch, excluding the time to fill the slots.
+def _cost_us(batches: Iterable[Sequence[bytes]], buffers: Buffers, serve: Serve, period: int = 1) -> float:
+    """Return microseconds per response in the fastest batch, excluding the time to fill the buffers.
 
     If some work is done only once in ``period`` batches, return the cost in the fastest run of that many.
     """
     times = []
     for packets in islice(batches, _BATCHES):
-        slots.sizes = [len(packet) for packet in packets]
-        for start, packet in zip(slots.starts, packets, strict=True):
-            slots.memory[start - 2 : start - 2 + len(packet)] = packet
+        buffers.sizes = [len(packet) for packet in packets]
+        for start, packet in zip(buffers.starts, packets, strict=True):
+            buffers.memory[start - 2 : start - 2 + len(packet)] = packet
         started = time.perf_counter()
-        serve(slots, SLOTS)
+        serve(buffers, BUFFER_COUNT)
         times.append(time.perf_counter() - started)
-    return 1e6 * min(sum(times[at : at + period]) for at in range(len(times) - period + 1)) / period / SLOTS
+    return 1e6 * min(sum(times[at : at + period]) for at in range(len(times) - period + 1)) / period / BUFFER_COUNT

@@ -359,7 +359,7 @@ def test_uniform_random_case_is_regenerated() -> None:
     assert rig.open[0].query.question.startswith(b"\x08aBCdefgh\3com")
 
 
-def test_greedy_client_leaves_slots_for_others() -> None:
+def test_greedy_client_leaves_room_for_others() -> None:
     rig = Rig(servers=1)
     greedy = [rig.query(f"g{number}.example", client="greedy") for number in range(2 * limits.DNS_FORWARDS_MAX)]
     assert greedy.count(None) == limits.DNS_FORWARDS_MAX // 2

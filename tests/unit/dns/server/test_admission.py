@@ -17,8 +17,8 @@ from discovery.dns.server.admission import Admission, AdmittingServer
 from discovery.dns.server.edns_options import packed_address
 from discovery.dns.server.site_clients import ClientList, SiteClients
 from discovery.dns.zone.settings import DnsSettings
+from harness.fakes.dns_buffers import Buffers
 from harness.fakes.dns_case import Registry, instance, query_packet, responder
-from harness.fakes.dns_slots import Slots
 from harness.fakes.forwarding_worker import CONTAINER, OUTSIDE, Server
 from harness.scale import scaled
 
@@ -52,9 +52,9 @@ class Worker:
         self.udp = AdmittingServer(self.responder, self.admission)
 
     def batched(self, packet, client):
-        slots = Slots([packet], [client])
-        self.udp.serve_slots(slots, 1)
-        return slots.reply(0)
+        buffers = Buffers([packet], [client])
+        self.udp.serve_buffers(buffers, 1)
+        return buffers.reply(0)
 
     def plain(self, packet, client):
         return b"".join(reply for reply, _ in self.udp.serve([(packet, (client, 5353))]))
@@ -99,9 +99,9 @@ def test_damaged_message_of_a_stranger_gets_no_records_and_no_longer_response():
 
 
 def test_batch_with_a_stranger_serves_the_others():
-    slots = Slots([QUERIES[0], QUERIES[0], b"junk", QUERIES[0]], [MEMBER, STRANGER, STRANGER, MEMBER])
-    assert Worker().udp.serve_slots(slots, 4) == 1
-    assert [reply and reply[3] & 0xF for reply in slots.replies()] == [0, codes.REFUSED, None, 0]
+    buffers = Buffers([QUERIES[0], QUERIES[0], b"junk", QUERIES[0]], [MEMBER, STRANGER, STRANGER, MEMBER])
+    assert Worker().udp.serve_buffers(buffers, 4) == 1
+    assert [reply and reply[3] & 0xF for reply in buffers.replies()] == [0, codes.REFUSED, None, 0]
 
 
 @pytest.mark.parametrize(

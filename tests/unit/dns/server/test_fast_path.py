@@ -23,8 +23,8 @@ from discovery.dns.server.responder import Responder
 from discovery.dns.zone.settings import DnsSettings
 from discovery.dns.zone.zone import Zone
 from discovery.model import Instance, Port, Service
+from harness.fakes.dns_buffers import Buffers
 from harness.fakes.dns_case import Registry, instance, query_packet, responder
-from harness.fakes.dns_slots import Slots
 from harness.scale import scaled
 
 WEB = "web.default.svc.cluster.local"
@@ -39,10 +39,10 @@ TYPES = [1, 28, 33, 16, 65, 64, 255, 5, 6, 12, 2, 257, 41, 65000]
 
 
 def serve_batch(server: Responder, packets: Sequence[bytes]) -> list[bytes | None]:
-    slots = Slots(packets)
-    dropped = server.serve_slots(slots, len(packets))
-    assert dropped == slots.lengths.count(0)
-    return slots.replies()
+    buffers = Buffers(packets)
+    dropped = server.serve_buffers(buffers, len(packets))
+    assert dropped == buffers.lengths.count(0)
+    return buffers.replies()
 
 
 def general(server: Responder, packet: bytes) -> bytes | None:
@@ -362,7 +362,7 @@ def test_letter_case_is_ignored_only_in_the_name(size: int | None) -> None:
 
 
 def test_no_cached_type_looks_like_a_lower_case_letter() -> None:
-    """``serve_slots`` relies on this when it converts an entire query to lower case."""
+    """``serve_buffers`` relies on this when it converts an entire query to lower case."""
     assert not [rtype for rtype in codes.TYPE_TEXT if rtype.to_bytes(2).upper() != rtype.to_bytes(2)]
 
 
@@ -418,10 +418,10 @@ def test_size_limit_holds_for_every_template_and_rotation(edns: int | None, size
 def test_oversized_datagram_gets_no_response() -> None:
     server = responder(web_registry(1))
     cut = query_packet(WEB, edns=1232)[:-2] + struct.pack("!H", 4065 - 11 + 4 - 4)
-    slots = Slots([query_packet(WEB), cut + bytes(limits.DNS_UDP_BYTES_MAX - len(cut)), query_packet(WEB)])
-    slots.truncated = {1}
-    assert server.serve_slots(slots, 3) == 1
-    assert [bool(reply) for reply in slots.replies()] == [True, False, True]
+    buffers = Buffers([query_packet(WEB), cut + bytes(limits.DNS_UDP_BYTES_MAX - len(cut)), query_packet(WEB)])
+    buffers.truncated = {1}
+    assert server.serve_buffers(buffers, 3) == 1
+    assert [bool(reply) for reply in buffers.replies()] == [True, False, True]
     assert server.dropped == 1
 
 

@@ -9,8 +9,8 @@ from discovery.traffic.hosts import Host, HostNetwork
 from harness.bench.call_counts import counting
 from harness.bench.dns_overlay import IN_CONTAINER, ON_HOST, OWN_HOST, container
 from harness.bench.dns_sample import INSTANCES, SUFFIX
+from harness.fakes.dns_buffers import Buffers
 from harness.fakes.dns_case import Registry, query_packet
-from harness.fakes.dns_slots import Slots
 
 HEALTHY, WITH_SUSPECT = 2, 3
 CALLS_PER_BATCH = 3
@@ -28,9 +28,9 @@ class Worker:
     def calls(self, label):
         """Return the number of calls for a batch of queries from a container and from its host."""
         clients = [IN_CONTAINER, ON_HOST] * 8
-        slots = Slots([query_packet(f"{label}.{SUFFIX}")] * len(clients), clients)
+        buffers = Buffers([query_packet(f"{label}.{SUFFIX}")] * len(clients), clients)
         with counting() as calls:
-            assert self.responder.serve_slots(slots, len(clients)) == 0
+            assert self.responder.serve_buffers(buffers, len(clients)) == 0
         return calls.total()
 
 

@@ -25,8 +25,8 @@ from discovery.dns.server import rate_limit
 from discovery.dns.server.rate_limit import Action, RateLimitedServer, RateLimiter
 from discovery.dns.server.responder import Responder
 from discovery.dns.zone.settings import FORWARD_CLIENTS, DnsSettings
+from harness.fakes.dns_buffers import Buffers
 from harness.fakes.dns_case import Registry, instance, query_packet
-from harness.fakes.dns_slots import Slots
 from harness.scale import scaled
 
 WEB = "web.default.svc.cluster.local"
@@ -62,16 +62,16 @@ def with_cookie(cookie: bytes) -> bytes:
     return QUERY[:-2] + struct.pack("!H", len(options)) + options
 
 
-def in_slots(server: RateLimitedServer, batch: Batch) -> Batch:
-    slots = Slots([packet for packet, _ in batch], [address[0] for _, address in batch])
-    dropped = server.serve_slots(cast(Any, slots), len(batch))
-    assert dropped == slots.lengths.count(0)
-    return [(reply, address) for reply, (_, address) in zip(slots.replies(), batch, strict=True) if reply]
+def in_buffers(server: RateLimitedServer, batch: Batch) -> Batch:
+    buffers = Buffers([packet for packet, _ in batch], [address[0] for _, address in batch])
+    dropped = server.serve_buffers(cast(Any, buffers), len(batch))
+    assert dropped == buffers.lengths.count(0)
+    return [(reply, address) for reply, (_, address) in zip(buffers.replies(), batch, strict=True) if reply]
 
 
 @pytest.fixture(name="serve", params=["plain", "batched"])
 def _serve(request: pytest.FixtureRequest) -> Serve:
-    return in_slots if request.param == "batched" else lambda server, batch: server.serve(list(batch))
+    return in_buffers if request.param == "batched" else lambda server, batch: server.serve(list(batch))
 
 
 parse = lru_cache(256)(dns.message.from_wire)
@@ -162,9 +162,9 @@ def test_client_cookie_gets_badcookie_and_server_cookie_bypasses_limit(serve: Se
 
 def test_addresses_are_not_inspected_below_limit() -> None:
     server, _ = make_server(rate=50)
-    slots = Slots([QUERY] * 50, [REMOTE[0]] * 50)
-    server.serve_slots(cast(Any, slots), 50)
-    assert slots.inspected == []
+    buffers = Buffers([QUERY] * 50, [REMOTE[0]] * 50)
+    server.serve_buffers(cast(Any, buffers), 50)
+    assert buffers.inspected == []
 
 
 def test_invalid_messages_above_limit_are_dropped(serve: Serve) -> None:
@@ -249,9 +249,9 @@ def test_batched_and_plain_udp_limit_alike(batches: list[list[tuple[bytes, str]]
     batched_server._limiter._key = plain_server._limiter._key  # or two networks may share a counter in only one
     for batch in batches:
         datagrams = [(packet, (item, 1)) for packet, item in batch]
-        plain, slotted = plain_server.serve(list(datagrams)), in_slots(batched_server, datagrams)
-        assert len(plain) == len(slotted)
-        assert all(len(reply) >= 12 and reply[2] & 0x80 for reply, _ in plain + slotted)
+        plain, batched = plain_server.serve(list(datagrams)), in_buffers(batched_server, datagrams)
+        assert len(plain) == len(batched)
+        assert all(len(reply) >= 12 and reply[2] & 0x80 for reply, _ in plain + batched)
     counts = [(item._limiter.slipped, item._limiter.dropped) for item in (plain_server, batched_server)]
     assert counts[0] == counts[1]
 

@@ -19,8 +19,8 @@ from discovery.dns.transport.loop import Loop
 from discovery.dns.zone.instance import rdata
 from discovery.dns.zone.settings import DnsSettings
 from discovery.model import Policy, Service
+from harness.fakes.dns_buffers import Buffers
 from harness.fakes.dns_case import Registry, instance, query_packet
-from harness.fakes.dns_slots import Slots
 
 LOCAL, REMOTE = "127.0.0.1", "192.0.2.1"
 WEB = "web.default.svc.cluster.local"
@@ -50,9 +50,9 @@ def with_cookie(packet: bytes) -> bytes:
 
 
 def send(server: Responder, packet: bytes, client: str) -> bytes:
-    slots = Slots([packet], [client])
-    server.serve_slots(slots, 1)
-    return slots.reply(0)
+    buffers = Buffers([packet], [client])
+    server.serve_buffers(buffers, 1)
+    return buffers.reply(0)
 
 
 def answer_count(reply: bytes) -> int:

@@ -18,7 +18,7 @@ from discovery.dns.protocol.cookies import Cookies
 from discovery.dns.server.responder import Responder
 from discovery.dns.transport import mmsg, udp
 from discovery.dns.transport.loop import READ, Loop
-from discovery.dns.transport.mmsg import SLOT_BYTES, Slots
+from discovery.dns.transport.mmsg import BUFFER_BYTES, Buffers
 from discovery.dns.transport.udp import BatchedExchange, PlainExchange, UdpSocket
 from discovery.dns.zone.settings import DnsSettings
 from harness.fakes.dns_case import Registry, instance, query_packet, responder
@@ -120,10 +120,10 @@ def test_address_prefixes(opened: list[Any], host: str, prefix: bytes) -> None:
     client(opened, sock, host).send(*[query_packet(WEB)] * 3)
     assert sock.exchange.run_batch() == 3
     assert isinstance(sock.exchange, BatchedExchange)
-    slots = sock.exchange._slots
-    assert slots.address_prefixes(3) == [int.from_bytes(prefix, sys.byteorder)] * 3
-    assert slots.client(2).startswith(prefix)
-    assert len(slots.client(2)) == slots.address_bytes
+    buffers = sock.exchange._buffers
+    assert buffers.address_prefixes(3) == [int.from_bytes(prefix, sys.byteorder)] * 3
+    assert buffers.client(2).startswith(prefix)
+    assert len(buffers.client(2)) == buffers.address_bytes
 
 
 @BOTH_MODES
@@ -142,7 +142,7 @@ def test_wildcard_responds_from_queried_address(opened: list[Any], wildcard: str
 def test_dropped_datagrams_do_not_affect_batch(opened: list[Any], batched: bool) -> None:
     sock = listen(opened, "127.0.0.1", batched)
     peer = client(opened, sock)
-    dropped = [b"", b"\0", query_packet(WEB)[:11], b"\0\1\x80\0" + query_packet(WEB)[4:], bytes(SLOT_BYTES + 1)]
+    dropped = [b"", b"\0", query_packet(WEB)[:11], b"\0\1\x80\0" + query_packet(WEB)[4:], bytes(BUFFER_BYTES + 1)]
     for position in range(5):
         packets = [
             *dropped[:position],
@@ -157,7 +157,7 @@ def test_dropped_datagrams_do_not_affect_batch(opened: list[Any], batched: bool)
 
 
 @BOTH_MODES
-def test_oversized_datagram_is_dropped_and_full_slot_is_read(opened: list[Any], batched: bool) -> None:
+def test_oversized_datagram_is_dropped_and_full_buffer_is_read(opened: list[Any], batched: bool) -> None:
     """The first 4,096 bytes of the oversized datagram form a valid query."""
     dns_server = server()
     sock = listen(opened, "127.0.0.1", batched, dns_server)
@@ -216,24 +216,24 @@ def test_queries_during_close_go_to_remaining_socket(
 def test_send_failure_loses_only_that_response(opened: list[Any]) -> None:
     """Port 0 represents any send error. ``sendmmsg`` stops there, and sending must continue after it."""
     sock = listen(opened, "127.0.0.1", True)
-    slots: Slots = sock.exchange._slots  # type: ignore[attr-defined]
+    buffers: Buffers = sock.exchange._buffers  # type: ignore[attr-defined]
     peer = client(opened, sock)
     for bad in ({0}, {3}, {7}, {2, 3, 5}, set(range(8))):
         peer.send(*[query_packet(WEB, ident=number) for number in range(8)])
-        assert slots.receive() == 8
-        for slot in bad:
-            slots._names[slot * 32 + 2 : slot * 32 + 4] = b"\0\0"  # type: ignore[assignment]
-        lost = slots.lost
-        slots.send(8, gaps=server().serve_slots(slots, 8) > 0)
+        assert buffers.receive() == 8
+        for index in bad:
+            buffers._names[index * 32 + 2 : index * 32 + 4] = b"\0\0"  # type: ignore[assignment]
+        lost = buffers.lost
+        buffers.send(8, gaps=server().serve_buffers(buffers, 8) > 0)
         assert [peer.receive()[0][1] for _ in range(8 - len(bad))] == [n for n in range(8) if n not in bad]
-        assert slots.lost == lost + len(bad)
+        assert buffers.lost == lost + len(bad)
         assert peer.received_nothing()
 
 
 @pytest.mark.parametrize("error", [errno.EAGAIN, errno.ENOBUFS, errno.EPERM])
 def test_full_send_queue_loses_responses_without_looping(opened: list[Any], error: int) -> None:
     sock = listen(opened, "127.0.0.1", True)
-    slots: Slots = sock.exchange._slots  # type: ignore[attr-defined]
+    buffers: Buffers = sock.exchange._buffers  # type: ignore[attr-defined]
     peer = client(opened, sock)
     calls = []
 
@@ -242,7 +242,7 @@ def test_full_send_queue_loses_responses_without_looping(opened: list[Any], erro
         ctypes.set_errno(error)
         return -1
 
-    slots._sendmmsg = full
+    buffers._sendmmsg = full
     peer.send(*[query_packet(WEB)] * 8)
     assert sock.exchange.run_batch() == 8
     assert (len(calls), sock.lost) == (8, 8)
@@ -255,13 +255,13 @@ def test_empty_socket_gives_empty_batch(opened: list[Any]) -> None:
 
 def test_address_and_control_lengths_are_reset_on_receive(opened: list[Any]) -> None:
     sock = listen(opened, "0.0.0.0", True)
-    slots: Slots = sock.exchange._slots  # type: ignore[attr-defined]
+    buffers: Buffers = sock.exchange._buffers  # type: ignore[attr-defined]
     peer = client(opened, sock)
     for _ in range(2):
-        slots._namelens[0], slots._controllens[0] = 0, 0
+        buffers._namelens[0], buffers._controllens[0] = 0, 0
         peer.send(query_packet(WEB))
-        assert slots.receive() == 1
-        assert (slots._namelens[0], slots._controllens[0]) == (16, 32)
+        assert buffers.receive() == 1
+        assert (buffers._namelens[0], buffers._controllens[0]) == (16, 32)
 
 
 @pytest.mark.parametrize("field", list(mmsg._LAYOUT))
@@ -299,22 +299,22 @@ def test_self_test_detects_wrong_behavior(monkeypatch: pytest.MonkeyPatch) -> No
     mmsg.is_supported.cache_clear()
     try:
         with monkeypatch.context() as patch:
-            patch.setattr(Slots, "receive", lambda self: 2)
+            patch.setattr(Buffers, "receive", lambda self: 2)
             assert not mmsg.is_supported()
     finally:
         mmsg.is_supported.cache_clear()
 
 
-def test_buffers_live_as_long_as_the_slots(opened: list[Any]) -> None:
+def test_buffers_cannot_be_freed_or_moved(opened: list[Any]) -> None:
     """The kernel gets raw pointers to the buffers, so Python must not free or move them."""
     sock = listen(opened, "127.0.0.1", True)
-    slots: Slots = sock.exchange._slots  # type: ignore[attr-defined]
+    buffers: Buffers = sock.exchange._buffers  # type: ignore[attr-defined]
     with pytest.raises(BufferError):
-        slots.memory.close()
-    for buffer in (slots._received, slots._sent, slots._receive_iovecs, slots._send_iovecs):
+        buffers.memory.close()
+    for buffer in (buffers._received, buffers._sent, buffers._receive_iovecs, buffers._send_iovecs):
         with pytest.raises(BufferError):
             buffer.append(0)
-    assert isinstance(slots.memory, mmap.mmap)
+    assert isinstance(buffers.memory, mmap.mmap)
 
 
 def test_many_batches_do_not_grow_memory(opened: list[Any]) -> None:
@@ -324,7 +324,7 @@ def test_many_batches_do_not_grow_memory(opened: list[Any]) -> None:
         peer.send(*[query_packet(WEB)] * 4)
         assert sock.exchange.run_batch() == 4
         assert len([peer.receive() for _ in range(4)]) == 4
-    assert len(sock.exchange._slots.sizes) == 4  # type: ignore[attr-defined]
+    assert len(sock.exchange._buffers.sizes) == 4  # type: ignore[attr-defined]
 
 
 @BOTH_MODES

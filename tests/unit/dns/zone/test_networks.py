@@ -22,8 +22,8 @@ from discovery.dns.zone.settings import DnsSettings
 from discovery.dns.zone.zone import Zone
 from discovery.model import Instance, Port, Service, is_label
 from discovery.traffic.networks import Networks, subnet_name, visible_addresses
+from harness.fakes.dns_buffers import Buffers
 from harness.fakes.dns_case import Registry, content, instance, query_packet
-from harness.fakes.dns_slots import Slots
 from harness.scale import scaled
 
 NETWORKS = {"blue": ("10.1.0.0/16", "fd01::/64"), "green": ("10.2.0.0/16", "10.1.9.0/24")}
@@ -210,10 +210,10 @@ def test_large_rrsets_are_cached_and_rotated_per_network() -> None:
     packet, clients = query_packet(WEB, edns=1232), ["10.1.0.20", "10.2.0.20"] * 32
     seen: dict[str, set[str]] = {"10.1.0.20": set(), "10.2.0.20": set()}
     for _ in range(12):
-        slots = Slots([packet] * len(clients), clients)
-        assert server.serve_slots(slots, len(clients)) == 0  # type: ignore[arg-type]
-        for slot, client in enumerate(clients):
-            records = [str(item.rdata) for item in dnslib.DNSRecord.parse(slots.reply(slot)).rr]
+        buffers = Buffers([packet] * len(clients), clients)
+        assert server.serve_buffers(buffers, len(clients)) == 0  # type: ignore[arg-type]
+        for index, client in enumerate(clients):
+            records = [str(item.rdata) for item in dnslib.DNSRecord.parse(buffers.reply(index)).rr]
             assert {item[:5] for item in records} == {client[:5]}
             seen[client].add(records[0])
     assert len(server._cache) == 2
@@ -227,9 +227,9 @@ def test_clients_of_one_64_may_be_on_different_networks() -> None:
     server, registry = NetworkResponder(settings, "1"), Registry().put(instance_on("web", "w1", *BOTH))
     server.install(registry.zone(settings))
     clients, packet = ["fd01::7", "fd01::1:7"] * 3, query_packet(WEB)
-    slots = Slots([packet] * 6, clients)
-    assert server.serve_slots(slots, 6) == 0  # type: ignore[arg-type]
-    addresses = [str(dnslib.DNSRecord.parse(slots.reply(slot)).rr[0].rdata) for slot in range(6)]
+    buffers = Buffers([packet] * 6, clients)
+    assert server.serve_buffers(buffers, 6) == 0  # type: ignore[arg-type]
+    addresses = [str(dnslib.DNSRecord.parse(buffers.reply(index)).rr[0].rdata) for index in range(6)]
     assert addresses == ["10.1.0.7", "10.2.0.7"] * 3
 
 
@@ -365,10 +365,10 @@ def test_all_paths_match_a_prefiltered_registry(
         for packet in QUESTIONS:
             expected = {network: content(respond(packet)) for network, respond in plain.items()}
             for clients in families:
-                slots = Slots([packet] * len(clients), clients)
-                assert server.serve_slots(slots, len(clients)) == 0  # type: ignore[arg-type]
-                for slot, client in enumerate(clients):
-                    assert content(slots.reply(slot)) == expected[CLIENTS[client]], client
+                buffers = Buffers([packet] * len(clients), clients)
+                assert server.serve_buffers(buffers, len(clients)) == 0  # type: ignore[arg-type]
+                for index, client in enumerate(clients):
+                    assert content(buffers.reply(index)) == expected[CLIENTS[client]], client
     assert server.errors == 0
 
 
