@@ -13,6 +13,7 @@ BIN := $(VENV)/bin
 PYTEST := $(BIN)/pytest
 CLIENTS := .clients
 WHEELS := .wheels
+RESULTS := .test-results
 # A source distribution has api and dns inside discovery.
 SOURCES := $(wildcard discovery api dns)
 
@@ -41,7 +42,6 @@ WHEELS_STAMP := $(WHEELS)/.fetched-$(call digest,$(RUN_LOCK) $(IMAGE_LOCK))
 install = requirements/install $(1) --quiet
 
 SEEDS ?= 1..200
-PARTS ?= $(LONG_PARTS)
 BUILD ?= package
 # Empty means that of this machine.
 ARCHITECTURES ?=
@@ -62,7 +62,7 @@ export PYTHONSAFEPATH := 1
 # The tests start hundreds of processes. Without cached bytecode, each would take twice as long to start.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help run test test-slow test-slow-integration test-slow-unit test-all slow-list test-setup test-system test-long check lint types coverage mutate simulate bench soak docs fmt man manifests freeze dist-chart protos pictures packages arm64-tools lintian-tools qemu-tools clients programs slow-programs layers wheels dist dist-python unpacked-package lock clean
+.PHONY: help run test test-slow test-slow-integration test-slow-unit test-all slow-list test-setup test-system test-long test-release check lint types coverage mutate simulate bench soak docs fmt man manifests freeze dist-chart protos pictures packages arm64-tools lintian-tools qemu-tools clients programs slow-programs layers wheels dist dist-python unpacked-package lock clean
 
 help:
 	@echo 'Everyday'
@@ -79,6 +79,7 @@ help:
 	@echo '  make test-slow    Run those of test-all that test leaves out.'
 	@echo '  make test-system  Run the fault drills and the tests that need root or third-party programs.'
 	@echo '  make test-long    Run the longest tests, for hours. PARTS selects some of the parts in tests/suites.mk.'
+	@echo '  make test-release Run those that a release must pass. Both targets skip what has passed on the same source.'
 	@echo '  make coverage     Measure the branch coverage of test-all and test-system, including daemon processes.'
 	@echo '  make mutate       Plant bugs in the files in MODULES, and list those that the tests in T miss.'
 	@echo '  make simulate     Run the simulator. SEEDS=1..1000 sets a range, SEEDS=17 replays one seed.'
@@ -142,32 +143,27 @@ test-setup: packages clients programs $(STAMP).compiled
 test-system: test-setup
 	@$(PYTEST) -q -m "system and not long" -n $(SYSTEM_WORKERS) $(BY_FILE) $(or $(T),$(ORDERED_FILES) $(CPU_BOUND_SYSTEM))
 
-# Only the part arm64 pays for the second architecture.
-ifneq ($(and $(filter test-long,$(MAKECMDGOALS)),$(findstring arm64,$(or $(T),$(PARTS)))),)
-ARCHITECTURES := amd64 arm64
-test-long: dist
-dist: | arm64-tools
-endif
-
-# The parts run one after another, because some measure speed. A failed part does not stop the others.
-test-long: export TESTS_FULL := 1
-test-long: $(if $(findstring packages,$(or $(T),$(PARTS))),dist lintian-tools)
-test-long: $(if $(findstring oldest,$(or $(T),$(PARTS))),$(OLDEST_STAMP))
-test-long: $(if $(findstring container_calls,$(or $(T),$(PARTS))),dist)
-test-long: $(if $(findstring service_addresses,$(or $(T),$(PARTS))),dist)
-test-long: $(if $(findstring project,$(or $(T),$(PARTS))),dist)
-test-long: $(if $(findstring clustered,$(or $(T),$(PARTS))),dist)
-test-long: $(if $(findstring docker_29,$(or $(T),$(PARTS))),dist)
-test-long: $(if $(findstring environments,$(or $(T),$(PARTS))),dist)
-test-long: $(if $(findstring firewalls,$(or $(T),$(PARTS))),dist)
-test-long: $(if $(findstring old_kernel,$(or $(T),$(PARTS))),qemu-tools $(CLIENTS)/debian-11/done)
-test-long: $(STAMP) packages clients programs slow-programs layers wheels
+test-long: SUITE := LONG
+test-release: SUITE := RELEASE
+# A test that lacks root or a program fails, because a skip would be recorded as a pass.
+test-long test-release: export TESTS_FORBID_SKIPS := 1
+test-long test-release: export TESTS_FULL := 1
+test-long test-release: $(STAMP) packages clients programs slow-programs layers wheels dist
 ifdef T
 	$(PYTEST) -m long -s $(T)
 else
-	$(if $(filter-out $(LONG_PARTS),$(PARTS)),$(error PARTS can name: $(LONG_PARTS)))
-	@failed=; $(foreach part,$(PARTS),echo 'Part $(part)'; $(PYTEST) -q $(call long_arguments,$(part)) || failed+=' $(part)';) \
-		test -z "$$failed" || { echo "These parts failed:$$failed" >&2; exit 1; }
+	@$(BIN)/python -m harness.dev.parts $(RESULTS)/$@.jsonl --run $(or $(PARTS),$($(SUITE)_PARTS)) $(foreach part,$($(SUITE)_PARTS), \
+		--part $(part) '$(or $($(SUITE)_COMMAND_$(part)),$(PYTEST) -q -m long -s)' '$($(SUITE)_$(part))')
+endif
+
+LONG_FILES := $(or $(T),$(foreach part,$(or $(PARTS),$(LONG_PARTS)),$(LONG_$(part))))
+LONG_NEEDS := $(foreach file,$(basename $(notdir $(LONG_FILES))),$(NEEDS_$(file)))
+test-long: $(LONG_NEEDS)
+
+# Only the tests of arm64 pay for the second architecture.
+ifneq ($(and $(filter test-long,$(MAKECMDGOALS)),$(filter arm64-tools,$(LONG_NEEDS))),)
+ARCHITECTURES := amd64 arm64
+dist: | arm64-tools
 endif
 
 check: lint types test
@@ -263,7 +259,7 @@ lock:
 		[package.pop("funding", None) for package in lock["packages"].values()]; file.write_text(json.dumps(lock, indent=2) + "\n")'
 
 clean:
-	rm -rf $(VENV) $(CLIENTS) $(WHEELS) .run dist site .coverage* .hypothesis .mutation .mypy_cache .ruff_cache .pytest_cache .import_linter_cache
+	rm -rf $(VENV) $(CLIENTS) $(WHEELS) $(RESULTS) .run dist site .coverage* .hypothesis .mutation .mypy_cache .ruff_cache .pytest_cache .import_linter_cache
 	find $(SOURCES) tests -name __pycache__ -prune -exec rm -rf {} +
 
 # Setup

@@ -71,7 +71,7 @@ def run_on_old_kernel(folder: Path, command: Sequence[str], timeout_s: float) ->
         OSError: the guest stopped before the command had ended.
     """
     require(platform.machine() == "x86_64", "an x86-64 machine, whose programs the guest can run")
-    require((DEBIAN_11 / "done").exists(), "the kernel of Debian 11: make test-long PARTS=old_kernel")
+    require((DEBIAN_11 / "done").exists(), "the kernel of Debian 11: make test-long PARTS=oldest")
     qemu = require_tool("qemu-system-x86_64", "qemu-system-x86")
     [kernel] = DEBIAN_11.glob("boot/vmlinuz-*")
     console = folder / "console"

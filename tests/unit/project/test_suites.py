@@ -1,4 +1,4 @@
-"""``make test`` and ``make test-slow`` together run each test of ``make test-all`` once."""
+"""The targets divide the tests among them, and the long ones resume where they stopped."""
 
 from __future__ import annotations
 
@@ -8,14 +8,20 @@ import subprocess
 import sys
 from pathlib import Path
 
-from harness.dev import slow_tests
+import pytest
+
+from harness.dev import parts, slow_tests
 from harness.dev.tree import ROOT
+
+
+def recipe_of(target: str, *variables: str) -> str:
+    command = ["make", "--dry-run", "PYTEST=pytest", target, *variables]
+    return subprocess.check_output(command, cwd=ROOT, env={"PATH": os.environ["PATH"]}, text=True)
 
 
 def selection(target: str, *variables: str) -> tuple[str, set[str]]:
     """Return the expression of marks that a target passes to pytest, and the files."""
-    command = ["make", "--dry-run", "PYTEST=pytest", target, *variables]
-    recipe = subprocess.check_output(command, cwd=ROOT, env={"PATH": os.environ["PATH"]}, text=True)
+    recipe = recipe_of(target, *variables)
     [words] = [shlex.split(line) for line in recipe.splitlines() if line.startswith("pytest -q -m ")]
     paths = [Path(ROOT, word) for word in words if word.startswith("tests/")]
     files = [file for path in paths for file in (path.rglob("test_*.py") if path.is_dir() else [path])]
@@ -77,3 +83,129 @@ def test_update_of_the_list_judges_the_tests_that_ran_and_keeps_the_others():
     listed = {other, faster, here + "renamed".upper(), "tests/unit/test_deleted.py::test_a"}
     durations_s = {faster: [0.01], "one slow case": [0.5], "many cases": [0.01] * 200, "few cases": [0.01] * 20}
     assert slow_tests.updated(listed, durations_s) == {other, "one slow case", "many cases"}
+
+
+def selected_by_parts(target: str) -> list[str]:
+    [words] = [shlex.split(line) for line in recipe_of(target).splitlines() if "harness.dev.parts" in line]
+    return [test for word in words if word.startswith("tests/") for test in word.split()]
+
+
+def test_each_file_is_in_one_long_part():
+    files = [*ROOT.glob("tests/drills/test_*.py"), *ROOT.glob("tests/integration/test_*.py")]
+    expected = ["tests/simulation", "tests/unit", *(str(file.relative_to(ROOT)) for file in files)]
+    assert sorted(selected_by_parts("test-long")) == sorted(expected)
+
+
+def test_release_gate_names_only_long_tests():
+    """The gate would take a selection without any for a pass."""
+    selected = selected_by_parts("test-release")
+    tests = collected("long", set(selected))
+    assert [each for each in selected if not any(test.startswith(each) for test in tests)] == []
+
+
+def test_long_targets_set_up_only_what_their_files_need():
+    assert "install-packages arm64" not in recipe_of("test-long", "PARTS=network")
+    assert "--architectures amd64 arm64" in recipe_of("test-long", "PARTS=packages")
+    assert "install-packages lintian" in recipe_of("test-long", "T=tests/drills/test_packages.py::TestPolicyRcD")
+
+
+class Checkout:
+    """A tree with two parts. Its drills are shell scripts, and each notes that it has run."""
+
+    GUIDE = "# Guide\n\nProse.\n\n## Start\n\n```sh\n# a comment\ndiscovery init\n```\n\n## Limits\n"
+    FIRST, SECOND = "tests/drills/test_first.py", "tests/drills/test_second.py"
+
+    def __init__(self, folder: Path) -> None:
+        self.root, self.log, self.results = folder / "tree", folder / "log", folder / "results/gate.jsonl"
+        self.environment: dict[str, str] = {}
+        self.write("discovery/node.py", "one")
+        self.write("docs/guide.md", self.GUIDE)
+        self.write_drill(self.FIRST, "true")
+        self.write_drill(self.SECOND, "true")
+
+    def write(self, name: str, text: str) -> None:
+        (self.root / name).parent.mkdir(parents=True, exist_ok=True)
+        (self.root / name).write_text(text)
+
+    def write_drill(self, name: str, script: str) -> None:
+        self.write(name, f"echo {name} >>{self.log}; {script}")
+
+    def source(self) -> str:
+        files = [str(path.relative_to(self.root)) for path in self.root.rglob("*")]
+        return parts.source_digest(self.root, files, self.environment)
+
+    def run(self, *names: str) -> tuple[bool, list[str]]:
+        """Run some parts, or both. Return whether they have passed, and the drills that ran."""
+        self.log.write_text("")
+        command = f"env --chdir {self.root} sh"
+        steps = {"first": parts.steps_of(self.root, command, self.FIRST)}
+        steps["second"] = parts.steps_of(self.root, command, self.SECOND)
+        record = parts.Record(self.results, self.source(), "abc123")
+        passed = parts.run([step for name in names or steps for step in steps[name]], record, self.source)
+        self.summary = record.summary(steps).splitlines()
+        return passed, self.log.read_text().split()
+
+
+@pytest.fixture
+def checkout(tmp_path: Path) -> Checkout:
+    return Checkout(tmp_path)
+
+
+def test_failed_part_stops_no_other_and_only_it_runs_again(checkout: Checkout, tmp_path: Path):
+    checkout.write_drill(checkout.FIRST, f"test -e {tmp_path}/lucky")
+
+    assert checkout.run() == (False, [checkout.FIRST, checkout.SECOND])
+    assert checkout.summary[0].endswith(f"FAILED: {checkout.FIRST}")
+
+    (tmp_path / "lucky").touch()
+    assert checkout.run() == (True, [checkout.FIRST])
+    assert "only at a later attempt" in checkout.summary[0]
+    assert checkout.summary[2].startswith("2 of 2 parts have passed on this source")
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "again"),
+    [
+        pytest.param("docs/guide.md", Checkout.GUIDE.replace("Prose", "Text").replace("Limits", "End"), [], id="prose"),
+        pytest.param("docs/new.md", "# New\n", [], id="new page"),
+        pytest.param("docs/performance.md", "```sh\nmake bench\n```\n", [], id="figures"),
+        pytest.param(Checkout.FIRST, "", ["first"], id="drill"),
+        pytest.param("docs/guide.md", Checkout.GUIDE.replace("init", "join"), ["first", "second"], id="example"),
+        pytest.param("docs/guide.md", Checkout.GUIDE.replace("Start", "Run"), ["first", "second"], id="its heading"),
+        pytest.param("discovery/node.py", "two", ["first", "second"], id="source"),
+        pytest.param("tests/harness/new.py", "", ["first", "second"], id="harness"),
+    ],
+)
+def test_change_discards_only_the_results_that_it_can_affect(checkout: Checkout, name: str, text: str, again):
+    checkout.run()
+
+    checkout.write(name, text)
+    checkout.run()
+
+    results = parts.Record(checkout.results, "", "").results
+    assert [result.path for result in results[2:]] == [f"tests/drills/test_{part}.py" for part in again]
+
+
+def test_other_seeds_run_again(checkout: Checkout):
+    checkout.run()
+    checkout.environment["FLEET_SEEDS"] = "31..60"
+    assert checkout.run() == (True, [checkout.FIRST, checkout.SECOND])
+
+
+def test_summary_names_the_older_source_of_a_part_that_did_not_run_again(checkout: Checkout):
+    checkout.run("first")
+    assert "not run" in checkout.summary[1]
+    before = checkout.source()
+
+    checkout.write("discovery/node.py", "two")
+
+    assert checkout.run("second") == (True, [checkout.SECOND])
+    assert checkout.summary[0].endswith(f"on source {before} (abc123)")
+    assert checkout.summary[1].endswith("on this source")
+    assert checkout.summary[2].startswith("1 of 2 parts have passed on this source")
+
+
+def test_result_does_not_count_if_the_source_changes_during_the_run(checkout: Checkout):
+    checkout.write_drill(checkout.FIRST, "echo two >discovery/node.py")
+    assert checkout.run() == (False, [checkout.FIRST])
+    assert not checkout.results.exists()
