@@ -92,7 +92,7 @@ class Worker:
         self.loop = Loop()
         self.options = options
         self._parent = os.getppid()
-        self._liveness = liveness.LivenessSlot(options.pulse)
+        self._liveness = liveness.LivenessStamp(options.pulse)
         settings = msgspec.json.decode(options.settings, type=DnsSettings)
         logs.setup(settings.log_format, settings.log_level, process=f"dns-{options.index}")
 
@@ -443,7 +443,7 @@ def parse(arguments: Sequence[str] | None = None) -> argparse.Namespace:
         parser.add_argument(f"--{protocol}-fd", type=int, action="append", default=[], help=text)
     parser.add_argument("--zone", required=True, help="name of the zone, such as cluster.local")
     parser.add_argument("--settings", default="{}", help="JSON, see dns/zone/settings.py")
-    parser.add_argument("--pulse", default="", help="FD:SLOT of the shared memory page for liveness timestamps")
+    parser.add_argument("--pulse", default="", help="FD:POSITION of the shared memory page for liveness timestamps")
     parser.add_argument(
         "--join",
         choices=("first", "synced"),

@@ -22,8 +22,9 @@ Kind = Literal["registration", "correction", "results"]
 @contextlib.asynccontextmanager
 async def admitted(call: Call, kind: Kind, writes: int = 1) -> AsyncIterator[None]:
     """Wait until a request may make its writes. Each kind has its own queue. Raises NotApplied or Unauthorized."""
-    slots = least_contended(call.app, "cluster", [(kind, str(slot)) for slot in range(limits.AGENT_WRITES_MAX)], writes)
-    async with WriteLocks(call.app, "cluster", slots) as locks:
+    all_permits = [(kind, str(number)) for number in range(limits.AGENT_WRITES_MAX)]
+    permits = least_contended(call.app, "cluster", all_permits, writes)
+    async with WriteLocks(call.app, "cluster", permits) as locks:
         if locks.waited:
             if connection_of(call.request).is_abandoned():
                 raise NotApplied("the edge has stopped waiting for this request")

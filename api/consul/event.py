@@ -100,15 +100,15 @@ async def _agents_with_service(request: ConsulRequest, service: str, tag: str) -
     return agents
 
 
-def _slot(event: EventRecord) -> str:
+def _position(event: EventRecord) -> str:
     return f"{event.number % RETAINED_EVENTS:03}"
 
 
 async def _try_store(request: ConsulRequest, event: EventRecord, recipients: set[str] | None) -> bool:
-    """Store an event in the slot of the oldest one. Return false if a concurrent write changed that slot."""
+    """Store an event in place of the oldest one. Return false if a concurrent write has replaced that one."""
     store = request.call.store
-    key = consul_names.EVENTS + _slot(event)
-    recipients_key = consul_names.EVENT_AGENTS + _slot(event)
+    key = consul_names.EVENTS + _position(event)
+    recipients_key = consul_names.EVENT_AGENTS + _position(event)
     old = store.key(key)
     unchanged = Compare(key, "revision", "==", 0 if old is None else old.mod_revision)
     writes: list[Put | Delete] = [Put(key, encode(event))]
@@ -144,7 +144,7 @@ def _selects(store: Store, event: EventRecord, agent: str) -> bool:
             return False
     except RegexpError:
         return False
-    recipients = store.key(consul_names.EVENT_AGENTS + _slot(event)) if event.service else None
+    recipients = store.key(consul_names.EVENT_AGENTS + _position(event)) if event.service else None
     if recipients is None or not recipients.value.startswith(str(event.id).encode()):
         return True
     return f"\n{agent}\n".encode() in recipients.value

@@ -79,7 +79,7 @@ class Request(msgspec.Struct, frozen=True):
         streams: the body of a 200 response is not buffered.
         history: returns the history ID that the node must have; empty for any.
         is_renewal: a lease depends on it, so it does not queue behind other requests.
-        blocks: it waits for a change, so it takes no slot from other requests. The caller limits their number.
+        blocks: it waits for a change, so it takes no permit from other requests. The caller limits their number.
         is_watch: its response is a stream of changes.
         needs_leader: an attempt ends early if the node is silent or without a leader, and there are other nodes.
     """
@@ -152,12 +152,12 @@ class _Lane:
     """A limit on concurrent requests, with a bounded queue."""
 
     def __init__(self) -> None:
-        self._slots = asyncio.Semaphore(IN_FLIGHT_MAX)
+        self._permits = asyncio.Semaphore(IN_FLIGHT_MAX)
         self._pending = self._pending_bytes = 0
 
     @contextlib.asynccontextmanager
-    async def slot(self, size: int) -> AsyncIterator[None]:
-        """Hold a slot for a request of ``size`` bytes within the block. Raises Overloaded."""
+    async def permit(self, size: int) -> AsyncIterator[None]:
+        """Hold a permit for a request of ``size`` bytes within the block. Raises Overloaded."""
         if self._pending >= IN_FLIGHT_MAX + QUEUED_MAX or self._pending_bytes + size > QUEUED_BYTES_MAX:
             raise Overloaded("too many requests are waiting for this edge to forward them; retry later")
         self._pending += 1
@@ -167,7 +167,7 @@ class _Lane:
             try:
                 yield
             finally:
-                self._slots.release()
+                self._permits.release()
         finally:
             self._pending -= 1
             self._pending_bytes -= size
@@ -175,7 +175,7 @@ class _Lane:
     async def _acquire(self) -> None:
         try:
             async with asyncio.timeout(QUEUE_TIMEOUT_S):
-                await self._slots.acquire()
+                await self._permits.acquire()
         except TimeoutError:
             raise Overloaded("timed out waiting for a free connection to a node; retry later") from None
 
@@ -258,7 +258,7 @@ class Upstream:
         if request.blocks:
             return await self._send_with_failover(request)
         lane = self._renewals if request.is_renewal else self._others
-        async with lane.slot(len(request.body) if isinstance(request.body, bytes) else 0):
+        async with lane.permit(len(request.body) if isinstance(request.body, bytes) else 0):
             return await self._send_with_failover(request)
 
     async def _send_with_failover(self, request: Request) -> Reply:

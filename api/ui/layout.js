@@ -1,7 +1,7 @@
 // Places boxes in columns, so that arrows lead from left to right wherever there is no cycle. No I/O.
 //
-// This is Sugiyama's method with one addition: the boxes of a group stay together, in a frame. An arrow that crosses a
-// column takes a thin slot in it, so it never passes behind a box.
+// This is Sugiyama's method with one addition: the boxes of a group stay together, in a frame. Each box takes a cell of
+// its column. An arrow that crosses a column takes a thin cell in it, so it never passes behind a box.
 
 const BOX = { width: 156, height: 46 };
 const COLUMN_GAP = 68;
@@ -12,48 +12,48 @@ const PORT_GAP = 10; // between the arrows at one side of a box
 const IDLE_COLUMNS = 5;
 const IDLE_ROWS = 4; // boxes without arrows start a new column at this height
 const SWEEPS = 4;
-const OPEN = ""; // the invisible frame of the thin slots that lie in no other
+const OPEN = ""; // the invisible frame of the thin cells that lie in no other
 
 const leftOf = (column) => MARGIN + column * (BOX.width + COLUMN_GAP);
-const heightOf = (slots) => slots.reduce((sum, slot) => sum + slot.height + ROW_GAP, -ROW_GAP);
+const heightOf = (cells) => cells.reduce((sum, cell) => sum + cell.height + ROW_GAP, -ROW_GAP);
 
-/** Put each slot to the right of its callers. An arrow that closes a cycle does not count. */
-function assignColumns(slots, links, first) {
+/** Put each cell to the right of its callers. An arrow that closes a cycle does not count. */
+function assignColumns(cells, links, first) {
   const outgoing = Map.groupBy(links, (link) => link.from);
   const called = new Set(links.map((link) => link.to));
   const seen = new Set();
   const order = [];
-  const visit = (slot) => {
-    if (seen.has(slot)) return;
-    seen.add(slot);
-    for (const link of outgoing.get(slot) ?? []) visit(link.to);
-    order.unshift(slot);
+  const visit = (cell) => {
+    if (seen.has(cell)) return;
+    seen.add(cell);
+    for (const link of outgoing.get(cell) ?? []) visit(link.to);
+    order.unshift(cell);
   };
   // A cycle is cut where it returns to the box through which its calls come in.
-  const entries = slots.filter((slot) => slot.isEntered || !called.has(slot));
-  for (const slot of [...entries, ...slots]) visit(slot);
+  const entries = cells.filter((cell) => cell.isEntered || !called.has(cell));
+  for (const cell of [...entries, ...cells]) visit(cell);
 
-  for (const slot of slots) slot.column = first;
-  for (const [place, slot] of order.entries()) {
-    const later = (outgoing.get(slot) ?? []).filter((link) => order.indexOf(link.to) > place);
-    for (const { to } of later) to.column = Math.max(to.column, slot.column + 1);
+  for (const cell of cells) cell.column = first;
+  for (const [place, cell] of order.entries()) {
+    const later = (outgoing.get(cell) ?? []).filter((link) => order.indexOf(link.to) > place);
+    for (const { to } of later) to.column = Math.max(to.column, cell.column + 1);
   }
 }
 
-/** Put the slots without arrows into the emptiest columns of their group. */
+/** Put the cells without arrows into the emptiest columns of their group. */
 function spreadIdle(group, first, linked) {
-  const placed = group.filter((slot) => linked.has(slot));
-  const columns = placed.length ? [...new Set(placed.map((slot) => slot.column))].sort((a, b) => a - b) : [first];
-  const sizeOf = (column) => placed.filter((slot) => slot.column === column).length;
-  for (const slot of group.filter((each) => !linked.has(each))) {
+  const placed = group.filter((cell) => linked.has(cell));
+  const columns = placed.length ? [...new Set(placed.map((cell) => cell.column))].sort((a, b) => a - b) : [first];
+  const sizeOf = (column) => placed.filter((cell) => cell.column === column).length;
+  for (const cell of group.filter((each) => !linked.has(each))) {
     const isFull = columns.every((column) => sizeOf(column) >= IDLE_ROWS);
     if (isFull && columns.length < IDLE_COLUMNS) columns.push(columns.at(-1) + 1);
-    slot.column = columns.reduce((best, column) => (sizeOf(column) < sizeOf(best) ? column : best));
-    placed.push(slot);
+    cell.column = columns.reduce((best, column) => (sizeOf(column) < sizeOf(best) ? column : best));
+    placed.push(cell);
   }
 }
 
-/** Return the slots that a link passes, with both ends. Links of one style to one box share their thin slots. */
+/** Return the cells that a link passes, with both ends. Links of one style to one box share their thin cells. */
 function routeOf({ from, to, style }, frames, passages) {
   const step = Math.sign(to.column - from.column);
   const route = [from];
@@ -63,18 +63,18 @@ function routeOf({ from, to, style }, frames, passages) {
     const key = JSON.stringify([frame.key, column, to.key, style]);
     if (!passages.has(key)) {
       passages.set(key, { column, height: 0, sources: new Set(), targets: new Set() });
-      frame.slots.push(passages.get(key));
+      frame.cells.push(passages.get(key));
     }
     route.push(passages.get(key));
   }
   return [...route, to];
 }
 
-/** Give each frame the highest free place in its columns, and each slot its `y`, which is that of its center. */
+/** Give each frame the highest free place in its columns, and each cell its `y`, which is that of its center. */
 function stack(frames) {
   const bottoms = [];
   for (const frame of frames) {
-    const columns = Map.groupBy(frame.slots, (slot) => slot.column);
+    const columns = Map.groupBy(frame.cells, (cell) => cell.column);
     const used = [...columns.keys()];
     const [first, last] = [Math.min(...used), Math.max(...used)];
     const inner = Math.max(...[...columns.values()].map(heightOf));
@@ -82,17 +82,17 @@ function stack(frames) {
     const [above, below] = frame.key === OPEN ? [0, 0] : [FRAME.title, FRAME.padding];
     frame.height = above + inner + below;
     for (let column = first; column <= last; column++) bottoms[column] = frame.y + frame.height + FRAME.gap;
-    for (const slots of columns.values()) {
-      let top = frame.y + above + (inner - heightOf(slots)) / 2;
-      for (const slot of slots) {
-        slot.y = top + slot.height / 2;
-        top += slot.height + ROW_GAP;
+    for (const cells of columns.values()) {
+      let top = frame.y + above + (inner - heightOf(cells)) / 2;
+      for (const cell of cells) {
+        cell.y = top + cell.height / 2;
+        top += cell.height + ROW_GAP;
       }
     }
   }
 }
 
-/** Move each slot toward its neighbors, one column after the other, which removes most crossings. */
+/** Move each cell toward its neighbors, one column after the other, which removes most crossings. */
 function untangle(frames, columnCount) {
   const pullOf = ({ sources, targets, isLast }) => {
     const neighbors = [...sources, ...targets];
@@ -100,25 +100,25 @@ function untangle(frames, columnCount) {
   };
   for (let step = 0; step < SWEEPS * columnCount; step++) {
     for (const frame of frames) {
-      const moved = frame.slots.filter((slot) => slot.column === step % columnCount);
-      frame.slots = [...frame.slots.filter((slot) => !moved.includes(slot)), ...moved.sort((a, b) => pullOf(a) - pullOf(b))];
+      const moved = frame.cells.filter((cell) => cell.column === step % columnCount);
+      frame.cells = [...frame.cells.filter((cell) => !moved.includes(cell)), ...moved.sort((a, b) => pullOf(a) - pullOf(b))];
     }
     stack(frames);
   }
 }
 
-/** Return the point at which the arrow from or to `other` meets a slot. The arrows of a box are spread along its sides. */
-function portOf(slot, other, isOutgoing) {
-  const isRight = (each) => each.column > slot.column;
-  const x = leftOf(slot.column) + (isRight(other) ? BOX.width : 0);
-  if (!slot.height) return { x, y: slot.y };
+/** Return the point at which the arrow from or to `other` meets a cell. The arrows of a box are spread along its sides. */
+function portOf(cell, other, isOutgoing) {
+  const isRight = (each) => each.column > cell.column;
+  const x = leftOf(cell.column) + (isRight(other) ? BOX.width : 0);
+  if (!cell.height) return { x, y: cell.y };
   const endsOf = (others, leaves) => [...others].filter((each) => isRight(each) === isRight(other)).map((each) => ({ each, leaves }));
   // Of two opposite arrows, the one that leads to the right is the upper one at both ends.
-  const [rightward, leftward] = isRight(other) ? [endsOf(slot.targets, true), endsOf(slot.sources, false)] : [endsOf(slot.sources, false), endsOf(slot.targets, true)];
+  const [rightward, leftward] = isRight(other) ? [endsOf(cell.targets, true), endsOf(cell.sources, false)] : [endsOf(cell.sources, false), endsOf(cell.targets, true)];
   const ends = [...rightward, ...leftward].sort((a, b) => a.each.y - b.each.y);
   const place = ends.findIndex(({ each, leaves }) => each === other && leaves === isOutgoing);
   const gap = Math.min(PORT_GAP, (BOX.height - PORT_GAP) / ends.length);
-  return { x, y: slot.y + gap * (place - (ends.length - 1) / 2) };
+  return { x, y: cell.y + gap * (place - (ends.length - 1) / 2) };
 }
 
 /** Center the left side, the middle and the right side on the highest of them, and return its height. */
@@ -128,7 +128,7 @@ function center(frames) {
   const height = bottomOf(frames);
   for (const block of blocks) {
     const shift = (height - bottomOf(block)) / 2;
-    for (const each of block.flatMap((frame) => [frame, ...frame.slots])) each.y += shift;
+    for (const each of block.flatMap((frame) => [frame, ...frame.cells])) each.y += shift;
   }
   return height;
 }
@@ -141,35 +141,35 @@ function center(frames) {
  * Its arrow has one pair of points for each gap between columns.
  */
 export function layOut(boxes, links) {
-  const slots = new Map(boxes.map((box) => [box.key, { ...box, height: BOX.height, sources: new Set(), targets: new Set() }]));
-  const joined = links.map((link) => ({ ...link, from: slots.get(link.from), to: slots.get(link.to) }));
-  const { left = [], middle = [], right = [] } = Object.groupBy(slots.values(), (slot) => slot.side ?? "middle");
+  const cells = new Map(boxes.map((box) => [box.key, { ...box, height: BOX.height, sources: new Set(), targets: new Set() }]));
+  const joined = links.map((link) => ({ ...link, from: cells.get(link.from), to: cells.get(link.to) }));
+  const { left = [], middle = [], right = [] } = Object.groupBy(cells.values(), (cell) => cell.side ?? "middle");
   const first = left.length ? 1 : 0;
   for (const { from, to } of joined) to.isEntered ||= from.side === "left";
   assignColumns(middle, joined.filter(({ from, to }) => !from.side && !to.side), first);
   const linked = new Set(joined.flatMap(({ from, to }) => [from, to]));
-  for (const group of Map.groupBy(middle, (slot) => slot.group).values()) spreadIdle(group, first, linked);
-  const last = Math.max(first, ...middle.map((slot) => slot.column)) + (right.length ? 1 : 0);
-  for (const slot of left) slot.column = 0;
-  for (const slot of right) slot.column = last;
+  for (const group of Map.groupBy(middle, (cell) => cell.group).values()) spreadIdle(group, first, linked);
+  const last = Math.max(first, ...middle.map((cell) => cell.column)) + (right.length ? 1 : 0);
+  for (const cell of left) cell.column = 0;
+  for (const cell of right) cell.column = last;
 
-  const frames = new Map([...Map.groupBy(slots.values(), (slot) => slot.group)].map(([key, members]) => {
-    const columns = members.map((slot) => slot.column);
-    return [key, { key, side: members[0].side, slots: members, first: Math.min(...columns), last: Math.max(...columns) }];
+  const frames = new Map([...Map.groupBy(cells.values(), (cell) => cell.group)].map(([key, members]) => {
+    const columns = members.map((cell) => cell.column);
+    return [key, { key, side: members[0].side, cells: members, first: Math.min(...columns), last: Math.max(...columns) }];
   }));
   const visible = [...frames.values()];
-  const open = { key: OPEN, slots: [] };
+  const open = { key: OPEN, cells: [] };
   frames.set(OPEN, open);
   const passages = new Map();
   const hops = joined.map((link) => {
     const route = routeOf(link, frames, passages);
-    return route.slice(1).map((slot, place) => [route[place], slot]);
+    return route.slice(1).map((cell, place) => [route[place], cell]);
   });
   for (const [from, to] of hops.flat()) {
     from.targets.add(to);
     to.sources.add(from);
   }
-  const stacked = open.slots.length ? [open, ...visible] : visible;
+  const stacked = open.cells.length ? [open, ...visible] : visible;
   stack(stacked);
   untangle(stacked, last + 1);
   const bottom = center(stacked);
@@ -179,7 +179,7 @@ export function layOut(boxes, links) {
     height: bottom + FRAME.gap,
     frames: visible.map(({ key, first: from, last: to, y, height }) =>
       ({ key, x: leftOf(from) - FRAME.padding, y, width: leftOf(to) - leftOf(from) + BOX.width + 2 * FRAME.padding, height })),
-    boxes: new Map([...slots].map(([key, slot]) => [key, { x: leftOf(slot.column), y: slot.y - BOX.height / 2, ...BOX }])),
+    boxes: new Map([...cells].map(([key, cell]) => [key, { x: leftOf(cell.column), y: cell.y - BOX.height / 2, ...BOX }])),
     arrows: hops.map((pairs) => pairs.map(([from, to]) => [portOf(from, to, true), portOf(to, from, false)])),
   };
 }

@@ -162,8 +162,8 @@ class WatchManager:
         fanout = watcher.fanout
         while not watcher.end_reason:
             state = self._state_for(watcher)
-            has_slot = self._large_states < limits.WATCH_STATES_MAX
-            if state.readers or not state.large or has_slot:
+            has_room = self._large_states < limits.WATCH_STATES_MAX
+            if state.readers or not state.large or has_room:
                 if state.large and not state.readers:
                     self._large_states += 1
                 state.readers += 1
@@ -201,7 +201,7 @@ class WatchManager:
         self._wake_queued()
 
     def _wake_queued(self) -> None:
-        """Wake the first queued watcher if a slot for a large state is free. That watcher then wakes the next."""
+        """Wake the first queued watcher if there is room for a large state. That watcher then wakes the next."""
         if self._state_queue and self._large_states < limits.WATCH_STATES_MAX:
             next(iter(self._state_queue)).wake()
 

@@ -1,9 +1,9 @@
 """Limit concurrent probes fairly, so that a service with too many delays its own probes first. No I/O.
 
-A probe can hang for a minute, and any client that can register decides how many do. Each running probe takes a slot.
-A service may start another probe only while it uses fewer slots than are free; for a namespace, the bound is 15 times
-the free slots. One service alone therefore takes at most half of the slots, and some always stay free (Choudhury and
-Hahne, "Dynamic queue length thresholds for shared-memory packet switches", 1998).
+A probe can hang for a minute, and any client that can register decides how many do. Each running probe takes a permit.
+A service may start another probe only while it uses fewer permits than are free; for a namespace, the bound is 15 times
+the free permits. One service alone therefore takes at most half of the permits, and some always stay free (Choudhury
+and Hahne, "Dynamic queue length thresholds for shared-memory packet switches", 1998).
 
 The same rule limits the probes started in one scheduling round. The scheduler offers half of each round to waiting
 probes, which are served round-robin by service.
@@ -18,28 +18,28 @@ from typing import Final
 
 Owner = tuple[str, ...]
 """``(namespace,)`` or ``(namespace, service)``."""
-_SHARES: Final = ((2, 1), (1, 15))  # (length of the owner tuple, multiple of the free slots that it may use)
+_SHARES: Final = ((2, 1), (1, 15))  # (length of the owner tuple, multiple of the free permits that it may use)
 _SERVICES_PER_ROUND_MAX: Final = 64  # waiting services examined per call
 
 
 class ProbeLimiter[Item: tuple[object, ...]]:
-    """The probe slots and waiting queues of one node. Waiting items are ordered as tuples, so the oldest goes first.
+    """The probe permits and waiting queues of one node. Waiting items are ordered as tuples, so the oldest goes first.
 
     Args:
         is_current: returns whether a waiting item still has to run.
-        slots: how many probes may run at once.
+        permits: how many probes may run at once.
 
     Attributes:
         left: how many more probes may start in this round.
         waiting: the number of waiting items.
     """
 
-    def __init__(self, is_current: Callable[[Item], bool], slots: int) -> None:
+    def __init__(self, is_current: Callable[[Item], bool], permits: int) -> None:
         self._is_current: Final = is_current
         self._open: Final[Counter[Owner]] = Counter()
         self._started: Final[Counter[Owner]] = Counter()
         self._waiting: Final[OrderedDict[Owner, list[Item]]] = OrderedDict()
-        self._free = slots
+        self._free = permits
         self.left = 0
         self.waiting = 0
 
@@ -49,7 +49,7 @@ class ProbeLimiter[Item: tuple[object, ...]]:
         self._started.clear()
 
     def acquire(self, namespace: str, service: str, item: Item) -> bool:
-        """Take a slot and return true, or queue the item behind the others of its service and return false."""
+        """Take a permit and return true, or queue the item behind the others of its service and return false."""
         name = namespace, service
         if name not in self._waiting and _fits(name, self._started, self.left) and _fits(name, self._open, self._free):
             self._start(name)
@@ -59,7 +59,7 @@ class ProbeLimiter[Item: tuple[object, ...]]:
         return False
 
     def resume_waiting(self, limit: int) -> Iterator[Item]:
-        """Take slots for up to ``limit`` waiting items and yield them, round-robin by service and oldest first."""
+        """Take permits for up to ``limit`` waiting items and yield them, round-robin by service and oldest first."""
         for _ in range(_SERVICES_PER_ROUND_MAX):
             if not (limit > 0 and self.left and self._waiting):
                 return
@@ -90,7 +90,7 @@ class ProbeLimiter[Item: tuple[object, ...]]:
             self._started[name[:length]] += 1
 
     def release(self, namespace: str, service: str) -> None:
-        """Release the slot of a finished probe."""
+        """Release the permit of a finished probe."""
         name = namespace, service
         self._free += 1
         for length, _ in _SHARES:

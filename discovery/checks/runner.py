@@ -123,8 +123,8 @@ class Runner:
         self.allowlist = allowlist
         self._clock = clock
         self._tasks = BackgroundTasks(fatal)
-        self._slots = resources.share(limits.CHECKS_OPEN_MAX, resources.PROBES_SHARE)
-        self._scheduler = Scheduler(state.node_id, self._slots)
+        self._permits = resources.share(limits.CHECKS_OPEN_MAX, resources.PROBES_SHARE)
+        self._scheduler = Scheduler(state.node_id, self._permits)
         self._wake = asyncio.Event()
         self._results_ready = asyncio.Event()
         self.scripts = Scripts(enabled=backend.runs_scripts)
@@ -301,7 +301,7 @@ class Runner:
             if self._backend.is_suspended():
                 await asyncio.sleep(POLL_INTERVAL_S)
                 continue
-            free = self._slots - len(self._probes)
+            free = self._permits - len(self._probes)
             probes = self._scheduler.due(self._clock(), min(PROBES_PER_ROUND, free))
             for probe in probes:
                 task = asyncio.get_running_loop().create_task(self._run_probe(probe))
@@ -312,8 +312,8 @@ class Runner:
             await self._wait_until_due()
 
     async def _wait_until_due(self) -> None:
-        """Wait until a probe may be due. If all slots are in use, a finished probe ends the wait."""
-        full = len(self._probes) >= self._slots
+        """Wait until a probe may be due. If all permits are in use, a finished probe ends the wait."""
+        full = len(self._probes) >= self._permits
         wait_s = POLL_INTERVAL_S if full else self._scheduler.due_s() - self._clock()
         if wait_s <= 0 or self._scheduler.waiting:
             await asyncio.sleep(ROUND_INTERVAL_S)  # there is a backlog, but the node must also have time for heartbeats
@@ -321,7 +321,7 @@ class Runner:
         await wait_for_event(self._wake, min(max(wait_s, ROUND_INTERVAL_S), POLL_INTERVAL_S))
 
     def _on_probe_done(self, task: asyncio.Task[None]) -> None:
-        full = len(self._probes) >= self._slots
+        full = len(self._probes) >= self._permits
         self._probes.pop(task, None)
         if full:
             self._wake.set()

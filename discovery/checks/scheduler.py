@@ -61,19 +61,19 @@ class Scheduler:
 
     Args:
         node: this agent's name.
-        slots: how many probes may run at once.
+        permits: how many probes may run at once.
 
     Attributes:
         subjects: all subjects that it tracks.
         assigned: the subjects whose checks this agent runs.
     """
 
-    def __init__(self, node: str, slots: int = limits.CHECKS_OPEN_MAX) -> None:
+    def __init__(self, node: str, permits: int = limits.CHECKS_OPEN_MAX) -> None:
         self._node: Final = node
         self._nodes: frozenset[str] = frozenset()
         self._edges: frozenset[str] = frozenset()
         self._queue: list[QueueEntry] = []
-        self._limiter: Final[ProbeLimiter[QueueEntry]] = ProbeLimiter(_is_current, slots)
+        self._limiter: Final[ProbeLimiter[QueueEntry]] = ProbeLimiter(_is_current, permits)
         self._sequence: Final = count()
         self._pending: dict[Key, Verdict | ConsulResult] = {}
         self._renewing: dict[Key, CheckedInstance] = {}
@@ -219,12 +219,12 @@ class Scheduler:
         heapq.heappush(self._queue, (due_s, next(self._sequence), subject, subject.generation, position))
 
     def due_s(self) -> float:
-        """Return when the next queued probe is due, or ``inf``. Probes that wait for a slot are not considered."""
+        """Return when the next queued probe is due, or ``inf``. Probes that wait for a permit are not considered."""
         return self._queue[0][0] if self._queue else float("inf")
 
     @property
     def waiting(self) -> bool:
-        """Whether any probe is waiting for a slot."""
+        """Whether any probe is waiting for a permit."""
         return bool(self._limiter.waiting)
 
     def late_s(self, now: float) -> float:

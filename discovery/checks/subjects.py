@@ -75,7 +75,7 @@ class _Subject:
     """The state that all subjects share.
 
     Attributes:
-        owner: the namespace and service whose share of the probe slots it uses.
+        owner: the namespace and service whose share of the probe permits it uses.
         home: the agent that took the registration.
         pinned: no other agent takes it over.
         declared_as: its key in :data:`Declared`, if it is from there. Its results are then never submitted.

@@ -181,7 +181,7 @@ class Edge:
         await self._state_file.load(self._replica)
         self._feed_client.needs_snapshot = self._state_file.needs_snapshot or not self._replica.has_right_keys
         # Report liveness only from here on, because loading the state has no time limit.
-        self._tasks.spawn("liveness", report_liveness(liveness.LivenessSlot(self._settings.liveness_slot)))
+        self._tasks.spawn("liveness", report_liveness(liveness.LivenessStamp(self._settings.liveness_stamp)))
         if self._frontend.cert_reloader is not None:
             self._tasks.spawn("certificate", self._frontend.cert_reloader.run())
         self._cluster_tasks.spawn("feed", self._feed_client.run())

@@ -249,13 +249,13 @@ def accepted_names(settings: NodeSettings) -> frozenset[str]:
     return frozenset(filter(None, (*names, *advertised_hosts(settings), config.agent.address)))
 
 
-async def report_liveness(slot: liveness.LivenessSlot) -> None:
+async def report_liveness(stamp: liveness.LivenessStamp) -> None:
     """Report to the supervisor that the event loop is running.
 
     This stops during a graceful shutdown, which has its own deadline.
     """
     while True:
-        slot.touch()
+        stamp.touch()
         await asyncio.sleep(liveness.INTERVAL_S)
 
 

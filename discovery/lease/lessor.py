@@ -3,8 +3,8 @@
 The replicated state holds leases and their TTLs. Deadlines exist only here, in the current leader's memory
 (docs/guarantees.md, guarantees 4 and 5). The rules:
 
-1. A lease is never due before its TTL has passed since it was last started or renewed. It is due at most two slots of
-   20 ms later, because a deadline is rounded up to the next slot, plus one.
+1. A lease is never due before its TTL has passed since it was last started or renewed. It is due at most two buckets of
+   20 ms later, because a deadline is rounded up to the next bucket, plus one.
 2. ``promote`` gives every lease its full TTL, so a new leader's clocks start after every acknowledged heartbeat.
    A lease of 60 s or more continues from its checkpoint instead. That cannot make it expire early, because a heartbeat
    is acknowledged only after older checkpoints are cleared (``checkpointed``). After a planned leadership transfer,
@@ -16,9 +16,9 @@ The replicated state holds leases and their TTLs. Deadlines exist only here, in 
 5. Time during which the process did not run (a pause, swapping) does not count: see :class:`LeaseClock`. Nor does time
    during which clients reject its certificate (:mod:`discovery.lease.pause`).
 
-The data structure is a lazy timing wheel. A heartbeat only stores a float, and the lease is moved when its old slot
-comes up. A second wheel, with slots of one second, schedules the *checkpoints*: log entries with the remaining time of
-long leases that have missed heartbeats (:mod:`discovery.lease.checkpoints`).
+The data structure is a lazy timing wheel. A heartbeat only stores a float, and the lease is moved when its old bucket
+comes up. A second wheel, with buckets of one second, schedules the *checkpoints*: log entries with the remaining time
+of long leases that have missed heartbeats (:mod:`discovery.lease.checkpoints`).
 """
 
 from __future__ import annotations
@@ -33,14 +33,14 @@ import msgspec
 from discovery import limits
 from discovery.store.tables.leases import LeaseRecord
 
-SLOTS_PER_S: Final = 50
+BUCKETS_PER_S: Final = 50
 STALL_S: Final = 0.2
 WORK_PER_CALL_MAX: Final = 5_000
-SLOT_LEASES: Final = 1_000  # moving this many takes about a millisecond
+BUCKET_LEASES: Final = 1_000  # moving this many takes about a millisecond
 CHECKPOINT_AFTER_S_MAX: Final = 300.0
 CHECKPOINT_STEP_S: Final = 15.0
 CARRYOVER_GRACE_S: Final = 0.25  # for heartbeats that a leadership transfer delayed
-_NO_SLOT: Final = 0  # the lease is not on the wheel
+_NO_BUCKET: Final = 0  # the lease is not on the wheel
 
 
 class LeaseClock:
@@ -74,48 +74,48 @@ class LeaseClock:
 
 
 class TimingWheel:
-    """IDs in numbered slots. The caller tracks each ID's slot. Operations are O(1) or amortized O(log slots)."""
+    """IDs in numbered buckets. The caller tracks each ID's bucket. Operations are O(1) or amortized O(log buckets)."""
 
-    __slots__ = ("_order", "_slots")
+    __slots__ = ("_buckets", "_order")
 
     def __init__(self) -> None:
-        self._slots: dict[int, set[int]] = {}
+        self._buckets: dict[int, set[int]] = {}
         self._order: list[int] = []
 
-    def add(self, slot: int, ids: Iterable[int]) -> None:
-        """Add IDs to a slot. They must not be in any slot yet."""
-        present = self._slots.get(slot)
+    def add(self, bucket: int, ids: Iterable[int]) -> None:
+        """Add IDs to a bucket. They must not be in any bucket yet."""
+        present = self._buckets.get(bucket)
         if present is not None:
             present.update(ids)
             return
-        self._slots[slot] = set(ids)
-        heapq.heappush(self._order, slot)
-        # Emptied slots stay in the heap. Rebuild it when they outnumber the occupied ones.
-        if len(self._order) > 2 * len(self._slots) + 1024:
-            self._order = sorted(self._slots)
+        self._buckets[bucket] = set(ids)
+        heapq.heappush(self._order, bucket)
+        # Emptied buckets stay in the heap. Rebuild it when they outnumber the occupied ones.
+        if len(self._order) > 2 * len(self._buckets) + 1024:
+            self._order = sorted(self._buckets)
 
-    def remove(self, slot: int, id: int) -> None:
-        """Remove an ID from a slot, if it is there."""
-        present = self._slots.get(slot)
+    def remove(self, bucket: int, id: int) -> None:
+        """Remove an ID from a bucket, if it is there."""
+        present = self._buckets.get(bucket)
         if present is not None:
             present.discard(id)
             if not present:
-                del self._slots[slot]
+                del self._buckets[bucket]
 
     def first(self) -> int | None:
-        """Return the lowest occupied slot, or ``None``."""
-        while self._order and self._order[0] not in self._slots:
+        """Return the lowest occupied bucket, or ``None``."""
+        while self._order and self._order[0] not in self._buckets:
             heapq.heappop(self._order)
         return self._order[0] if self._order else None
 
-    def take(self, slot: int, count: int) -> list[int]:
-        """Remove and return up to ``count`` IDs from the lowest occupied slot, if that is at most ``slot``."""
+    def take(self, bucket: int, count: int) -> list[int]:
+        """Remove and return up to ``count`` IDs from the lowest occupied bucket, if that is at most ``bucket``."""
         first = self.first()
-        if first is None or first > slot:
+        if first is None or first > bucket:
             return []
-        present = self._slots[first]
+        present = self._buckets[first]
         if len(present) <= count:
-            del self._slots[first]
+            del self._buckets[first]
             heapq.heappop(self._order)
             return list(present)
         return [present.pop() for _ in range(count)]
@@ -134,13 +134,13 @@ class ExpiredLease(msgspec.Struct, frozen=True, gc=False):
 
 
 class _Clock(msgspec.Struct, gc=False):
-    """The deadline of one lease and its slots in the expiry and checkpoint wheels."""
+    """The deadline of one lease and its buckets in the expiry and checkpoint wheels."""
 
     version: int
     ttl_ms: int
     renewed: float  # the start of the TTL; backdated if the lease continues with less than its full TTL
-    slot: int = _NO_SLOT
-    checkpoint_slot: int = _NO_SLOT
+    bucket: int = _NO_BUCKET
+    checkpoint_bucket: int = _NO_BUCKET
     inherited: bool = False  # not renewed since promotion; a flag is needed because lease time may stand still
 
     def deadline(self) -> float:
@@ -151,8 +151,8 @@ class _Cohort(msgspec.Struct):
     """Leases that get equal clocks at a promotion, because they have the same TTL and checkpoint."""
 
     renewed: float
-    slot: int
-    checkpoint_slot: int
+    bucket: int
+    checkpoint_bucket: int
     has_checkpoint: bool
     ids: list[int] = []
 
@@ -203,29 +203,30 @@ class Lessor:
                     cohorts[ttl_ms, remaining_ms] = _new_cohort(lease, now)
                 cohort = cohorts[ttl_ms, remaining_ms]
             clocks[id] = _Clock(
-                lease.version, ttl_ms, cohort.renewed, cohort.slot, cohort.checkpoint_slot, inherited=True
+                lease.version, ttl_ms, cohort.renewed, cohort.bucket, cohort.checkpoint_bucket, inherited=True
             )
             cohort.ids.append(id)
 
         for cohort in cohorts.values():
-            self._spread(cohort.ids, cohort.slot, now)
-            if cohort.checkpoint_slot != _NO_SLOT:
-                self._checkpoint_wheel.add(cohort.checkpoint_slot, cohort.ids)
+            self._spread(cohort.ids, cohort.bucket, now)
+            if cohort.checkpoint_bucket != _NO_BUCKET:
+                self._checkpoint_wheel.add(cohort.checkpoint_bucket, cohort.ids)
             if cohort.has_checkpoint:
                 self.checkpointed.update(cohort.ids)
 
-    def _spread(self, ids: list[int], deadline_slot: int, now: float) -> None:
-        """Spread leases with the same deadline over earlier slots, so that renewed ones are not all moved at once.
+    def _spread(self, ids: list[int], deadline_bucket: int, now: float) -> None:
+        """Spread leases with the same deadline over earlier buckets, so that renewed ones are not all moved at once.
 
-        An early slot is safe, because :meth:`due` checks the deadline itself.
+        An early bucket is safe, because :meth:`due` checks the deadline itself.
         """
-        slot_count = max(1, (deadline_slot - _slot_now(now)) // 2)  # most live clients renew within half of the TTL
-        for number, start in enumerate(range(0, len(ids), SLOT_LEASES)):
-            slot = deadline_slot - number % slot_count
-            batch = ids[start : start + SLOT_LEASES]
-            self._wheel.add(slot, batch)
+        # Most live clients renew within half of the TTL.
+        bucket_count = max(1, (deadline_bucket - _bucket_now(now)) // 2)
+        for number, start in enumerate(range(0, len(ids), BUCKET_LEASES)):
+            bucket = deadline_bucket - number % bucket_count
+            batch = ids[start : start + BUCKET_LEASES]
+            self._wheel.add(bucket, batch)
             for id in batch:
-                self._clocks[id].slot = slot
+                self._clocks[id].bucket = bucket
 
     def demote(self) -> None:
         """Drop all clocks, because this node is not the leader."""
@@ -281,7 +282,7 @@ class Lessor:
         clock = self._clocks.pop(id, None)
         if clock is None:
             return
-        self._wheel.remove(clock.slot, id)
+        self._wheel.remove(clock.bucket, id)
         self._cancel_checkpoint(id, clock)
         self.evicting.discard(id)
         self.checkpointed.discard(id)
@@ -358,33 +359,33 @@ class Lessor:
         """
         if not self.active:
             return []
-        slot_now = _slot_now(now)
+        bucket_now = _bucket_now(now)
         expired: list[ExpiredLease] = []
         moved: dict[int, list[int]] = {}
         while work_max > 0:
-            ids = self._wheel.take(slot_now, work_max)
+            ids = self._wheel.take(bucket_now, work_max)
             if not ids:
                 break
             work_max -= len(ids)
             for id in ids:
                 clock = self._clocks[id]
-                slot = _slot(clock.deadline())
-                if slot <= slot_now and clock.inherited and self.is_awaited(id, now):
-                    slot = slot_now + SLOTS_PER_S  # ask again in a second
-                if slot <= slot_now:
-                    clock.slot = _NO_SLOT
+                bucket = _bucket(clock.deadline())
+                if bucket <= bucket_now and clock.inherited and self.is_awaited(id, now):
+                    bucket = bucket_now + BUCKETS_PER_S  # ask again in a second
+                if bucket <= bucket_now:
+                    clock.bucket = _NO_BUCKET
                     expired.append(ExpiredLease(id, clock.version, self.last_heartbeat(id)))
                 else:
-                    clock.slot = slot
-                    moved.setdefault(slot, []).append(id)
-        for slot, batch in moved.items():
-            self._wheel.add(slot, batch)
+                    clock.bucket = bucket
+                    moved.setdefault(bucket, []).append(id)
+        for bucket, batch in moved.items():
+            self._wheel.add(bucket, batch)
         return expired
 
     def next_due(self) -> float | None:
         """Return the lease time at which :meth:`due` next has work, or ``None`` if the wheel is empty."""
-        slot = self._wheel.first()
-        return None if slot is None else slot / SLOTS_PER_S
+        bucket = self._wheel.first()
+        return None if bucket is None else bucket / BUCKETS_PER_S
 
     def still_due(self, candidates: Sequence[ExpiredLease], now: float) -> list[ExpiredLease]:
         """Return the candidates from :meth:`due` that were not renewed since. Put the others back on the wheel."""
@@ -393,7 +394,7 @@ class Lessor:
             clock = self._clocks.get(due.id)
             if clock is None:
                 continue
-            was_restarted = clock.version != due.version or clock.slot != _NO_SLOT
+            was_restarted = clock.version != due.version or clock.bucket != _NO_BUCKET
             if not was_restarted and clock.deadline() <= now:
                 expired.append(due)
             else:
@@ -409,13 +410,13 @@ class Lessor:
         for id in ids:
             self.evicting.discard(id)
             clock = self._clocks.get(id)
-            if clock is not None and clock.slot == _NO_SLOT:
+            if clock is not None and clock.bucket == _NO_BUCKET:
                 self._schedule(id, clock, now)
 
     def park(self, id: int, now: float) -> bool:
         """Keep a braked lease off the wheel. Return False if it was renewed or restarted in the meantime."""
         clock = self._clocks.get(id)
-        if clock is None or clock.slot != _NO_SLOT or clock.deadline() > now:
+        if clock is None or clock.bucket != _NO_BUCKET or clock.deadline() > now:
             self.release((id,), now)
             return False
         self.evicting.discard(id)
@@ -437,7 +438,7 @@ class Lessor:
             work_max -= len(ids)
             for id in ids:
                 clock = self._clocks[id]
-                clock.checkpoint_slot = _NO_SLOT
+                clock.checkpoint_bucket = _NO_BUCKET
                 idle_s = now - clock.renewed
                 if idle_s >= _checkpoint_after_s(clock.ttl_ms) and id not in self.evicting:
                     left_ms = max(1, math.ceil(clock.ttl_ms - idle_s * 1000))
@@ -458,35 +459,35 @@ class Lessor:
             self.checkpointed.discard(id)
 
     def _schedule(self, id: int, clock: _Clock, now: float) -> None:
-        """Put a lease in the slot of its deadline. A lease in an earlier slot stays there and is moved later."""
-        slot = max(_slot(clock.deadline()), _slot_now(now) + 1)
-        if clock.slot != _NO_SLOT:
-            if clock.slot <= slot:
+        """Put a lease in the bucket of its deadline. A lease in an earlier bucket stays there and is moved later."""
+        bucket = max(_bucket(clock.deadline()), _bucket_now(now) + 1)
+        if clock.bucket != _NO_BUCKET:
+            if clock.bucket <= bucket:
                 return
-            self._wheel.remove(clock.slot, id)
-        clock.slot = slot
-        self._wheel.add(slot, (id,))
+            self._wheel.remove(clock.bucket, id)
+        clock.bucket = bucket
+        self._wheel.add(bucket, (id,))
 
     def _schedule_checkpoint(self, id: int, clock: _Clock, now: float) -> None:
-        clock.checkpoint_slot = _checkpoint_slot(clock.renewed, clock.ttl_ms, now)
-        self._checkpoint_wheel.add(clock.checkpoint_slot, (id,))
+        clock.checkpoint_bucket = _checkpoint_bucket(clock.renewed, clock.ttl_ms, now)
+        self._checkpoint_wheel.add(clock.checkpoint_bucket, (id,))
 
     def _cancel_checkpoint(self, id: int, clock: _Clock) -> None:
-        self._checkpoint_wheel.remove(clock.checkpoint_slot, id)
-        clock.checkpoint_slot = _NO_SLOT
+        self._checkpoint_wheel.remove(clock.checkpoint_bucket, id)
+        clock.checkpoint_bucket = _NO_BUCKET
 
 
-def _slot_now(now: float) -> int:
-    """Return the slot that contains ``now``, with a tolerance of a thousandth of a slot for float rounding."""
-    return math.floor(now * SLOTS_PER_S + 0.001)
+def _bucket_now(now: float) -> int:
+    """Return the bucket that contains ``now``, with a tolerance of a thousandth of a bucket for float rounding."""
+    return math.floor(now * BUCKETS_PER_S + 0.001)
 
 
-def _slot(deadline: float) -> int:
-    """Return the first slot in which a deadline may take effect: the next one, plus one."""
-    return math.ceil(deadline * SLOTS_PER_S) + 1
+def _bucket(deadline: float) -> int:
+    """Return the first bucket in which a deadline may take effect: the next one, plus one."""
+    return math.ceil(deadline * BUCKETS_PER_S) + 1
 
 
-def _checkpoint_slot(renewed: float, ttl_ms: int, now: float) -> int:
+def _checkpoint_bucket(renewed: float, ttl_ms: int, now: float) -> int:
     """Return the second at which a long lease is next considered for a checkpoint."""
     return math.ceil(max(renewed + _checkpoint_after_s(ttl_ms), now + CHECKPOINT_STEP_S))
 
@@ -498,8 +499,8 @@ def _new_cohort(lease: LeaseRecord, now: float) -> _Cohort:
     left_ms = lease.ttl_ms if checkpoint_ms is None else min(lease.ttl_ms, checkpoint_ms)
     deadline = now + left_ms / 1000
     renewed = deadline - lease.ttl_ms / 1000
-    checkpoint_slot = _checkpoint_slot(renewed, lease.ttl_ms, now) if is_long else _NO_SLOT
-    return _Cohort(renewed, _slot(deadline), checkpoint_slot, has_checkpoint=checkpoint_ms is not None)
+    checkpoint_bucket = _checkpoint_bucket(renewed, lease.ttl_ms, now) if is_long else _NO_BUCKET
+    return _Cohort(renewed, _bucket(deadline), checkpoint_bucket, has_checkpoint=checkpoint_ms is not None)
 
 
 def _checkpoint_after_s(ttl_ms: int) -> float:

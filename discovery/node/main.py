@@ -90,7 +90,7 @@ class Node:
     def __init__(self, settings: NodeSettings, control: Control) -> None:
         self._settings = settings
         self._control = control
-        self._liveness = liveness.LivenessSlot(settings.liveness_slot)
+        self._liveness = liveness.LivenessStamp(settings.liveness_stamp)
         self._stop = asyncio.Event()
         self._tasks = BackgroundTasks(abort_process)
         self._agent_tasks = BackgroundTasks(abort_process)  # the agent stays alive until the requests have finished

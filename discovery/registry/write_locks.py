@@ -1,4 +1,4 @@
-"""Queue the writes through one node that would conflict with each other, or that share a limited number of slots.
+"""Queue the writes through one node that would conflict with each other, or that share a limited number of permits.
 
 The locks only save work. Correctness rests on the guards of each command, which also cover other nodes.
 """
@@ -91,7 +91,7 @@ class WriteLocks:
 
 
 def least_contended(owner: object, subject: str, names: Iterable[Name], count: int) -> list[Name]:
-    """Return the ``count`` names with the shortest queues, for locks that stand for interchangeable slots."""
+    """Return the ``count`` names with the shortest queues, for locks that stand for interchangeable permits."""
 
     def writes(name: Name) -> int:
         lock = (owner, (subject, *name))

@@ -199,7 +199,7 @@ class LockRecord(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class EventRecord(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A user event (key ``consul/event/SLOT``)."""
+    """A user event (key ``consul/event/POSITION``)."""
 
     id: UUID
     name: str

@@ -32,9 +32,9 @@ class AdoptedProcess:
         self.returncode: int | None = None
         self._liveness_page = liveness.page_of(pid)
 
-    def silent_s(self, slot: int, now: float) -> float:
+    def silent_s(self, position: int, now: float) -> float:
         """Return the seconds since it last reported liveness, which it still does in the previous supervisor's page."""
-        return 0.0 if self._liveness_page is None else liveness.silent_s(self._liveness_page, slot, now)
+        return 0.0 if self._liveness_page is None else liveness.silent_s(self._liveness_page, position, now)
 
     def wait(self) -> None:
         """Reap the process."""

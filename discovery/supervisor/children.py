@@ -93,15 +93,17 @@ class Children:
 
     def unresponsive(self, now: float) -> Sequence[Child]:
         """Return the node process and workers that have missed their liveness deadline at a monotonic time."""
-        slots = enumerate((self.node, *self.workers), launch.NODE_SLOT)
-        return [child for slot, child in slots if self._silent_s(child, slot, now) > limits.CHILD_SILENT_S_MAX]
+        positions = enumerate((self.node, *self.workers), launch.NODE_POSITION)
+        return [
+            child for position, child in positions if self._silent_s(child, position, now) > limits.CHILD_SILENT_S_MAX
+        ]
 
-    def _silent_s(self, child: Child, slot: int, now: float) -> float:
+    def _silent_s(self, child: Child, position: int, now: float) -> float:
         if child.popen is None:
             return 0.0
         if isinstance(child.popen, AdoptedProcess):
-            return child.popen.silent_s(slot, now)
-        return self._launch.silent_s(slot, now)
+            return child.popen.silent_s(position, now)
+        return self._launch.silent_s(position, now)
 
     def start_due(self, now: float) -> None:
         """Start the children that are due."""

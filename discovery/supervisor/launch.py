@@ -34,7 +34,7 @@ FEED_SOCKET: Final = "feed"
 TRACKER_SOCKET: Final = "news"  # the path of the directory leaves room for a socket name of four letters
 STATIC_FILE: Final = "static-records"
 VERSIONS_FILE: Final = "static-versions"
-NODE_SLOT: Final = 0  # in the liveness table; the workers use the following slots
+NODE_POSITION: Final = 0  # in the liveness table; the workers use the following positions
 EXPLICIT_DNS_SETTINGS: Final = ("node", "consul_auto", "max_answers", "service_ttl")
 """The settings that are passed even at their default, because a worker's own defaults may differ."""
 
@@ -51,7 +51,7 @@ class NodeSettings(msgspec.Struct, frozen=True):
         control_fd: the control channel to the supervisor.
         feed: the path of the Unix socket over which DNS workers receive changes.
         dns: the workers' settings; see :mod:`discovery.dns.zone.settings`.
-        liveness_slot: ``FD:SLOT``; see :mod:`discovery.system.liveness`.
+        liveness_stamp: ``FD:POSITION``; see :mod:`discovery.system.liveness`.
         xds_fds: the listening sockets for xDS; empty if it is disabled.
         config_file: the path of the configuration file, if there is one.
         versions_file: says which hosts and zone files to watch; see :meth:`Launcher.save_versions`.
@@ -67,7 +67,7 @@ class NodeSettings(msgspec.Struct, frozen=True):
     control_fd: int
     feed: str
     dns: dict[str, Any]
-    liveness_slot: str = msgspec.field(default="", name="pulse")
+    liveness_stamp: str = msgspec.field(default="", name="pulse")
     xds_fds: tuple[int, ...] = ()
     config_file: bytes | None = None
     versions_file: str = ""
@@ -238,7 +238,7 @@ class Launcher:
             control_fd=control_fd,
             feed=self._feed,
             dns=self.settings(),
-            liveness_slot=self._liveness_argument(NODE_SLOT),
+            liveness_stamp=self._liveness_argument(NODE_POSITION),
             xds_fds=tuple(sock.fileno() for sock in self.sockets.xds),
             config_file=self._config_file,
             versions_file=str(self.directory / VERSIONS_FILE),
@@ -274,19 +274,19 @@ class Launcher:
                 arguments += [option, str(listener.fileno())]
                 fds += (listener.fileno(),)
         arguments += ["--settings", json.dumps(settings), "--join", join]
-        arguments += ["--pulse", self._liveness_argument(NODE_SLOT + 1 + index)]  # the liveness slot, FD:SLOT
+        arguments += ["--pulse", self._liveness_argument(NODE_POSITION + 1 + index)]  # FD:POSITION
         if keeper_fd is not None:
             fds += (keeper_fd,)
         return arguments, (*fds, *parked_fds, self._cookie_fd, self._liveness.fd)
 
-    def _liveness_argument(self, slot: int) -> str:
-        """Clear a liveness slot for a new process, and return the argument that identifies it."""
-        self._liveness.clear(slot)
-        return f"{self._liveness.fd}:{slot}"
+    def _liveness_argument(self, position: int) -> str:
+        """Clear a liveness timestamp for a new process, and return the argument that identifies it."""
+        self._liveness.clear(position)
+        return f"{self._liveness.fd}:{position}"
 
-    def silent_s(self, slot: int, now: float) -> float:
-        """Return the seconds since the process that was started with a slot last reported liveness."""
-        return self._liveness.silent_s(slot, now)
+    def silent_s(self, position: int, now: float) -> float:
+        """Return the seconds since the process at a position of the liveness table last reported liveness."""
+        return self._liveness.silent_s(position, now)
 
     def helpers(self) -> Mapping[str, CommandLine]:
         """Return the command lines of the helper processes by name, built from the current configuration."""

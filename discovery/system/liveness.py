@@ -1,7 +1,7 @@
 """Liveness timestamps in a shared memory page, which let the supervisor detect a hung child.
 
 A hung process neither exits nor closes anything, so its parent gets no signal. Instead, each child's main loop writes
-the monotonic time to its own slot about once a second, and the parent polls the slots. The page is an inherited memfd,
+the monotonic time to its own position about once a second, and the parent polls the page. That is an inherited memfd,
 so nothing can block.
 """
 
@@ -16,9 +16,9 @@ from typing import Final
 
 from discovery.system import syscalls
 
-INTERVAL_S: Final = 1.0  # how often a child updates its slot
+INTERVAL_S: Final = 1.0  # how often a child updates its timestamp
 _NAME: Final = "pulses"  # the same in all releases, as is the layout of the page
-_SLOT: Final = struct.Struct("=d")
+_STAMP: Final = struct.Struct("=d")
 
 
 class LivenessTable:
@@ -29,18 +29,18 @@ class LivenessTable:
         os.ftruncate(self.fd, mmap.PAGESIZE)
         self._page = mmap.mmap(self.fd, mmap.PAGESIZE)
 
-    def clear(self, slot: int) -> None:
-        """Reset a slot for a new process."""
-        _SLOT.pack_into(self._page, slot * _SLOT.size, 0.0)
+    def clear(self, position: int) -> None:
+        """Reset a timestamp for a new process."""
+        _STAMP.pack_into(self._page, position * _STAMP.size, 0.0)
 
-    def silent_s(self, slot: int, now: float) -> float:
-        """Return the seconds since a slot was updated, or 0 if it never was."""
-        return silent_s(self._page, slot, now)
+    def silent_s(self, position: int, now: float) -> float:
+        """Return the seconds since a timestamp was updated, or 0 if it never was."""
+        return silent_s(self._page, position, now)
 
 
-def silent_s(page: mmap.mmap, slot: int, now: float) -> float:
-    """Return the seconds since a slot of a page was updated, or 0 if it never was."""
-    updated_at: float = _SLOT.unpack_from(page, slot * _SLOT.size)[0]
+def silent_s(page: mmap.mmap, position: int, now: float) -> float:
+    """Return the seconds since a timestamp of a page was updated, or 0 if it never was."""
+    updated_at: float = _STAMP.unpack_from(page, position * _STAMP.size)[0]
     return max(0.0, now - updated_at) if updated_at else 0.0
 
 
@@ -58,18 +58,18 @@ def page_of(pid: int) -> mmap.mmap | None:
     return None
 
 
-class LivenessSlot:
-    """A child's slot, given on its command line as ``FD:SLOT``. An empty argument disables it."""
+class LivenessStamp:
+    """A child's timestamp, given on its command line as ``FD:POSITION``. An empty argument disables it."""
 
     def __init__(self, argument: str) -> None:
         self._page: mmap.mmap | None = None
         self._offset = 0
         if argument:
-            fd, slot = map(int, argument.split(":"))
-            self._page, self._offset = mmap.mmap(fd, mmap.PAGESIZE), slot * _SLOT.size
+            fd, position = map(int, argument.split(":"))
+            self._page, self._offset = mmap.mmap(fd, mmap.PAGESIZE), position * _STAMP.size
             os.close(fd)
 
     def touch(self) -> None:
         """Record that the caller's loop is running."""
         if self._page is not None:
-            _SLOT.pack_into(self._page, self._offset, time.monotonic())
+            _STAMP.pack_into(self._page, self._offset, time.monotonic())

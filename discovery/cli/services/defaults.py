@@ -26,7 +26,7 @@ Instance = Mapping[str, Any]
 
 
 @dataclass(frozen=True)
-class Slot:
+class IdChoice:
     """The id to register under.
 
     Args:
@@ -55,7 +55,7 @@ def choose_id(
     addresses: Sequence[str | Mapping[str, str]],
     ports: Sequence[Mapping[str, Any]],
     strong: bool,
-) -> Slot:
+) -> IdChoice:
     """Return ``instance_id`` if it is given; else ``HOST-PORT``, or ``ADDRESS-PORT`` if another address has that id."""
 
     def fetch(id: str) -> tuple[Instance | None, int | None]:
@@ -68,16 +68,16 @@ def choose_id(
     host_id = instance_id or default_id(ports)
     holder, revision = fetch(host_id)
     if instance_id or not addresses:
-        return Slot(host_id, holder)
+        return IdChoice(host_id, holder)
     wanted = [address_rules.canonical_host(item if isinstance(item, str) else item["address"]) for item in addresses]
     if holder is not None and not set(wanted).isdisjoint(holder["addresses"]):
-        return Slot(host_id, holder, revision)
+        return IdChoice(host_id, holder, revision)
     address_id = default_id(ports, re.sub(r"[.:]", "-", wanted[0]))
     if (own := fetch(address_id)[0]) is not None:
-        return Slot(address_id, own)
+        return IdChoice(address_id, own)
     if holder is None or _has_moved(holder["addresses"], wanted):
-        return Slot(host_id, holder, revision)
-    return Slot(address_id, None, neighbor=holder)
+        return IdChoice(host_id, holder, revision)
+    return IdChoice(address_id, None, neighbor=holder)
 
 
 def _has_moved(old: Sequence[str], new: Sequence[str]) -> bool:
@@ -85,16 +85,17 @@ def _has_moved(old: Sequence[str], new: Sequence[str]) -> bool:
     return any(map(has_address, new)) and not any(map(has_address, old))
 
 
-def report_id(slot: Slot, registered: Instance) -> None:
+def report_id(choice: IdChoice, registered: Instance) -> None:
     """Say on stderr if the registration replaced a different endpoint, or did not get the default id."""
-    if slot.neighbor is not None:
+    if choice.neighbor is not None:
         output.note(
-            f"note: {output.instance_name(slot.neighbor)} is at {_endpoint(slot.neighbor)} and was kept; "
-            f"to replace it instead, deregister {output.instance_name(registered)} and pass --id {slot.neighbor['id']}"
+            f"note: {output.instance_name(choice.neighbor)} is at {_endpoint(choice.neighbor)} and was kept; "
+            f"to replace it instead, deregister {output.instance_name(registered)} "
+            f"and pass --id {choice.neighbor['id']}"
         )
-    elif slot.previous is not None and _endpoint(slot.previous) != _endpoint(registered):
+    elif choice.previous is not None and _endpoint(choice.previous) != _endpoint(registered):
         output.note(
-            f"note: replaced {output.instance_name(slot.previous)}, which was at {_endpoint(slot.previous)}; "
+            f"note: replaced {output.instance_name(choice.previous)}, which was at {_endpoint(choice.previous)}; "
             "to keep both, give each its own --id"
         )
 

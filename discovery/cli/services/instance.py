@@ -149,15 +149,15 @@ def register(
         content["lease"] = join
     query: dict[str, object] = {"lease": lease, "if_revision": if_revision, "visible": visible}
     for attempt in range(ATTEMPTS_MAX):
-        slot = defaults.choose_id(client, target, instance_id, fields["addresses"], fields["ports"], attempt > 0)
+        choice = defaults.choose_id(client, target, instance_id, fields["addresses"], fields["ports"], attempt > 0)
         # The condition keeps two concurrent commands from choosing the same id for different addresses.
-        guard = {} if slot.revision is None or if_revision is not None else {"if_revision": slot.revision}
-        response = client.write("PUT", http.with_query(target.path("instances", slot.id), query | guard), content)
+        guard = {} if choice.revision is None or if_revision is not None else {"if_revision": choice.revision}
+        response = client.write("PUT", http.with_query(target.path("instances", choice.id), query | guard), content)
         if not guard or response.status != HTTPStatus.PRECONDITION_FAILED:
             break
     instance = output.require_success(response).json()
     output.show(instance, describe(instance), as_json)
-    defaults.report_id(slot, instance)
+    defaults.report_id(choice, instance)
     output.print_notes(instance)
 
 

@@ -327,11 +327,11 @@ class Inventory:
 
     async def _inspect_all(self, ids: Collection[str]) -> bool:
         """Return whether all inspections succeeded. Raises :class:`EngineUnavailable` if the whole engine is gone."""
-        slots = asyncio.Semaphore(CONCURRENT_INSPECTIONS_MAX)  # leaves connections free for events
+        permits = asyncio.Semaphore(CONCURRENT_INSPECTIONS_MAX)  # leaves connections free for events
         failed = []
 
         async def inspect(id: str) -> None:
-            async with slots:
+            async with permits:
                 try:
                     await self._inspect(id)
                 except EngineUnavailable as error:

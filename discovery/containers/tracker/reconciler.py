@@ -95,8 +95,8 @@ class Reconciler:
         self._renewals: dict[Key, Renewal] = {}
         self._crashed: dict[str, list[tuple[Key, str]]] = {}  # by container, its last instances and their leases
         self._schedule_changed = asyncio.Event()  # set when a heartbeat is scheduled
-        self._request_slots = asyncio.Semaphore(CONCURRENT_REQUESTS_MAX)
-        self._removal_slots = asyncio.Semaphore(CONCURRENT_REQUESTS_MAX)  # in an outage, the others are all taken
+        self._request_permits = asyncio.Semaphore(CONCURRENT_REQUESTS_MAX)
+        self._removal_permits = asyncio.Semaphore(CONCURRENT_REQUESTS_MAX)  # in an outage, the others are all taken
         self._deadlines: dict[Key, asyncio.Timeout] = {}  # of the other requests, so that a removal can end them
         self._refused: set[str] = set()  # the short ids of running containers that were denied a claim
         self._inherited: dict[str, list[dict[str, Any]]] = {}  # by short id, instances whose claims wait for checks
@@ -152,7 +152,7 @@ class Reconciler:
         for key, lease in self._crashed.pop(container, ()):
             for failures in itertools.count(1):
                 with contextlib.suppress(*REGISTRY_ERRORS):
-                    async with self._request_slots:
+                    async with self._request_permits:
                         await self._delete(key, lease, cause)
                     break
                 await asyncio.sleep(backoff_s(failures))
@@ -200,14 +200,14 @@ class Reconciler:
     async def _perform(self, key: Key, action: Action) -> float:
         """Return the seconds to wait before the next action."""
         if isinstance(action, Remove):
-            async with self._removal_slots:
+            async with self._removal_permits:
                 if action.current is None:
                     await self._withdraw(key, action.cause)
                 else:
                     await self._remove(key, action.current.lease, action.cause)
             return 0.0
         try:
-            async with asyncio.timeout(None) as self._deadlines[key], self._request_slots:
+            async with asyncio.timeout(None) as self._deadlines[key], self._request_permits:
                 if isinstance(action, SetStatus):
                     return await self._set_status(action.claim, action.current)
                 if action.current is None:

@@ -57,7 +57,7 @@ def ledger_id(group: CallerGroup) -> str:
 
 def group_addresses(ledger: Ledger, block: str) -> Iterator[GroupAddress]:
     """Yield the addresses of the groups. Those in quarantine count, so that a restarted container calls at once."""
-    for id in sorted(ledger.slots):
+    for id in sorted(ledger.positions):
         if id.startswith(_GROUP_START):
             yield GroupAddress(ledger.address(block, id), msgspec.json.decode(id, type=CallerGroup))
 

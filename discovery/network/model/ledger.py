@@ -26,50 +26,50 @@ class Ledger(msgspec.Struct, frozen=True):
     """The assignments, as they are saved.
 
     Args:
-        slots: the position in the block of each container that runs or is in quarantine, by id.
+        positions: the position in the block of each container that runs or is in quarantine, by id.
         cursor: the position at which the search for a free one starts.
         replicas: the replica of each of those containers, as far as it is known.
     """
 
-    slots: dict[str, int] = {}
+    positions: dict[str, int] = msgspec.field(default_factory=dict, name="slots")
     cursor: int = 0
     replicas: dict[str, str] = {}
 
     def address(self, block: str, container: str) -> str:
         """Return a container's cluster address."""
-        return str(IPv4Network(block)[FIRST + self.slots[container]])
+        return str(IPv4Network(block)[FIRST + self.positions[container]])
 
 
 def assign(
     ledger: Ledger, stopped_s: Mapping[str, float], running: Mapping[str, str], now_s: float, may_grow: bool = True
 ) -> tuple[Ledger, dict[str, float]]:
-    """Give each running container a slot, as far as there are free ones. Return the new ledger and ``stopped_s``.
+    """Give each running container a position, as far as there are free ones. Return the new ledger and ``stopped_s``.
 
     Args:
         stopped_s: the monotonic time at which each quarantine began.
         running: the replica of each running container, or an empty string if none can inherit its address.
         may_grow: false if the result cannot be saved. The next process would give a new address to another container.
     """
-    stopped = {id: stopped_s.get(id, now_s) for id in ledger.slots if id not in running}
+    stopped = {id: stopped_s.get(id, now_s) for id in ledger.positions if id not in running}
     expired = {id for id, since_s in stopped.items() if now_s - since_s >= limits.OVERLAY_QUARANTINE_S}
-    slots = {id: slot for id, slot in ledger.slots.items() if id not in expired}
+    positions = {id: position for id, position in ledger.positions.items() if id not in expired}
 
     # A predecessor that still runs keeps its address, because it has open connections.
     predecessors: defaultdict[str, list[str]] = defaultdict(list)
-    for id in sorted(stopped.keys() & slots.keys() & ledger.replicas.keys(), key=lambda id: (stopped[id], id)):
+    for id in sorted(stopped.keys() & positions.keys() & ledger.replicas.keys(), key=lambda id: (stopped[id], id)):
         predecessors[ledger.replicas[id]].append(id)
     for id, replica in running.items():
-        if id not in slots and predecessors[replica]:
-            slots[id] = slots.pop(predecessors[replica].pop())  # callers have cached the last one's address
+        if id not in positions and predecessors[replica]:
+            positions[id] = positions.pop(predecessors[replica].pop())  # callers have cached the last one's address
 
-    taken = set(slots.values())
+    taken = set(positions.values())
     cursor = ledger.cursor  # rotation delays the reuse of an address beyond its quarantine
     search_order = [*range(cursor, SIZE), *range(cursor)]
-    free = [slot for slot in search_order if slot not in taken]
-    waiting = [id for id in running if id not in slots and may_grow]
-    for id, slot in zip(waiting, free, strict=False):
-        slots[id] = slot
-        cursor = slot + 1
+    free = [position for position in search_order if position not in taken]
+    waiting = [id for id in running if id not in positions and may_grow]
+    for id, position in zip(waiting, free, strict=False):
+        positions[id] = position
+        cursor = position + 1
 
-    replicas = {id: replica for id, replica in {**ledger.replicas, **running}.items() if replica and id in slots}
-    return Ledger(slots, cursor, replicas), {id: since_s for id, since_s in stopped.items() if id in slots}
+    replicas = {id: replica for id, replica in {**ledger.replicas, **running}.items() if replica and id in positions}
+    return Ledger(positions, cursor, replicas), {id: since_s for id, since_s in stopped.items() if id in positions}

@@ -300,7 +300,7 @@ class Overlay:
                 callers[caller] = None if roles[id] == "apart" else group
         raised += await self._assign(targets, filter(None, callers.values()), tunnel.own.block)
         groups = tuple(access.group_addresses(self._ledger, tunnel.own.block))
-        addresses = {id: self._ledger.address(tunnel.own.block, id) for id in targets if id in self._ledger.slots}
+        addresses = {id: self._ledger.address(tunnel.own.block, id) for id in targets if id in self._ledger.positions}
 
         networks = (network for engine in self._engines for network in engine.networks.values())
         internal = {subnet for network in networks if network.is_internal for subnet in network.subnets}
@@ -420,7 +420,7 @@ class Overlay:
             self._ledger, self._stopped_s = assign(may_grow=False)
             return [conditions.unsaved("new cluster addresses", error)]
         self._ledger, self._stopped_s = updated, stopped_s
-        if left_out := len(running.keys() - updated.slots.keys()):
+        if left_out := len(running.keys() - updated.positions.keys()):
             what = f"has no cluster address for {left_out} of its containers, because its block {block} is full"
             remedy = (
                 "label the containers that no other host calls with discovery.overlay=false, or move some elsewhere; "

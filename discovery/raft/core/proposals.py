@@ -28,8 +28,8 @@ from discovery.raft.protocol.messages import Item
 from discovery.raft.protocol.types import RaftSettings
 
 NO_LEADER: Final = "timed out waiting for a leader"
-_SLOT_S: Final = 0.05
-"""Deadlines are grouped into slots of this length, so that most commands need no heap operation."""
+_BUCKET_S: Final = 0.05
+"""Deadlines are grouped into buckets of this length, so that most commands need no heap operation."""
 
 
 class Proposal(msgspec.Struct, eq=False):
@@ -63,8 +63,8 @@ class Proposals:
         self._counter = 0
         self._queue: deque[Proposal] = deque()
         self._in_flight: dict[bytes, Proposal] = {}
-        self._slots: dict[int, dict[Proposal, None]] = {}
-        self._slot_heap: list[int] = []
+        self._buckets: dict[int, dict[Proposal, None]] = {}
+        self._bucket_heap: list[int] = []
         self._bound_queued = 0
         self._count = 0
         self._bytes = 0
@@ -89,15 +89,15 @@ class Proposals:
         self._queue.append(proposal)
         if bound_term is not None:
             self._bound_queued += 1
-        slot = _slot(proposal)
-        slot_proposals = self._slots.get(slot)
-        if slot_proposals is None:
-            slot_proposals = self._slots[slot] = {}
-            heapq.heappush(self._slot_heap, slot)
-            # Emptied slots stay in the heap. Rebuild it when they clearly outnumber the live ones.
-            if len(self._slot_heap) > 2 * len(self._slots) + 1024:
-                self._slot_heap = sorted(self._slots)
-        slot_proposals[proposal] = None
+        bucket = _bucket(proposal)
+        bucket_proposals = self._buckets.get(bucket)
+        if bucket_proposals is None:
+            bucket_proposals = self._buckets[bucket] = {}
+            heapq.heappush(self._bucket_heap, bucket)
+            # Emptied buckets stay in the heap. Rebuild it when they clearly outnumber the live ones.
+            if len(self._bucket_heap) > 2 * len(self._buckets) + 1024:
+                self._bucket_heap = sorted(self._buckets)
+        bucket_proposals[proposal] = None
 
     @property
     def has_queued(self) -> bool:
@@ -196,8 +196,8 @@ class Proposals:
     def expire(self, now: float, no_leader_reason: Callable[[], str] = lambda: NO_LEADER) -> None:
         """Fail the commands whose deadline has passed. ``no_leader_reason`` explains why one was never sent."""
         before = self._count
-        while self._slot_heap and self._slot_heap[0] * _SLOT_S <= now:
-            for proposal in self._slots.pop(heapq.heappop(self._slot_heap), ()):
+        while self._bucket_heap and self._bucket_heap[0] * _BUCKET_S <= now:
+            for proposal in self._buckets.pop(heapq.heappop(self._bucket_heap), ()):
                 if proposal.sent_term:
                     self._resolve(
                         proposal, OutcomeUnknown("timed out waiting for the commit; the write may still be applied")
@@ -209,9 +209,9 @@ class Proposals:
 
     def next_deadline(self) -> float:
         """Return the time at which :meth:`expire` may next have work; ``inf`` if nothing is pending."""
-        while self._slot_heap and self._slot_heap[0] not in self._slots:
-            heapq.heappop(self._slot_heap)
-        return self._slot_heap[0] * _SLOT_S if self._slot_heap else float("inf")
+        while self._bucket_heap and self._bucket_heap[0] not in self._buckets:
+            heapq.heappop(self._bucket_heap)
+        return self._bucket_heap[0] * _BUCKET_S if self._bucket_heap else float("inf")
 
     def _prune_queue(self) -> None:
         pending = [proposal for proposal in self._queue if not proposal.done]
@@ -231,25 +231,25 @@ class Proposals:
 
     def _resolve(self, proposal: Proposal, result: object) -> None:
         proposal.done = True
-        self._remove_from_slot(proposal)
+        self._remove_from_bucket(proposal)
         self._count -= 1
         self._bytes -= len(proposal.command)
         if proposal.wire_id:
             del self._in_flight[proposal.wire_id]
         self.resolved.append((proposal.token, result))
 
-    def _remove_from_slot(self, proposal: Proposal) -> None:
+    def _remove_from_bucket(self, proposal: Proposal) -> None:
         """Release a resolved command now instead of at its deadline, which can be as much as a day away."""
-        slot = _slot(proposal)
-        slot_proposals = self._slots.get(slot)
-        if slot_proposals is not None:
-            slot_proposals.pop(proposal, None)
-            if not slot_proposals:
-                del self._slots[slot]
+        bucket = _bucket(proposal)
+        bucket_proposals = self._buckets.get(bucket)
+        if bucket_proposals is not None:
+            bucket_proposals.pop(proposal, None)
+            if not bucket_proposals:
+                del self._buckets[bucket]
 
 
-def _slot(proposal: Proposal) -> int:
-    return int(proposal.deadline / _SLOT_S) + 1
+def _bucket(proposal: Proposal) -> int:
+    return int(proposal.deadline / _BUCKET_S) + 1
 
 
 class ForwardedProposals:

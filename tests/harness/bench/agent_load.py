@@ -206,11 +206,11 @@ class Steps:
 
     async def connect(self) -> None:
         """Register all edges with their services, and open their feeds."""
-        slots, phases = asyncio.Semaphore(STARTING_MAX), random.Random(0)  # noqa: S311
+        permits, phases = asyncio.Semaphore(STARTING_MAX), random.Random(0)  # noqa: S311
 
         async def start(position: int, edge: SimulatedEdge) -> None:
             await asyncio.sleep(position / STARTS_PER_S)
-            async with slots:
+            async with permits:
                 await edge.start(self._tasks)
 
         await asyncio.gather(*(start(position, edge) for position, edge in enumerate(self._edges)))

@@ -28,8 +28,8 @@ DIGEST_EVERY: Final = 64
 EXPIRY_SLACK_S: Final = 0.7
 """How long a lease may outlive its TTL, in the leader's time.
 
-This covers two timing wheel slots, a round and a commit at the highest latency, and the 0.3 s that a leader waits for a
-target that stops responding during a leadership transfer.
+This covers two timing wheel buckets, a round and a commit at the highest latency, and the 0.3 s that a leader waits for
+a target that stops responding during a leadership transfer.
 """
 
 TRANSFER_S: Final = 0.4

@@ -258,11 +258,11 @@ class Churn:
 
     async def run(self, rounds_per_s: float) -> None:
         """Start rounds until cancelled. A slow cluster delays them, and is not flooded afterwards."""
-        slots = asyncio.Semaphore(max(_GROUP, round(rounds_per_s * _ROUND_S_MAX)))
+        permits = asyncio.Semaphore(max(_GROUP, round(rounds_per_s * _ROUND_S_MAX)))
         async with asyncio.TaskGroup() as tasks:
             for number in itertools.count():
-                await slots.acquire()
-                tasks.create_task(self._round(number)).add_done_callback(lambda _: slots.release())
+                await permits.acquire()
+                tasks.create_task(self._round(number)).add_done_callback(lambda _: permits.release())
                 if (number + 1) % _GROUP == 0:
                     await asyncio.sleep(_GROUP / rounds_per_s)
 

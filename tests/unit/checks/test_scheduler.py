@@ -267,7 +267,7 @@ def test_hanging_probes_do_not_delay_other_services(namespace, services):
         peak = max(peak, len(hanging))
     assert 59 <= probes["works"] <= 61, "one probe every 10 s"
     assert limits.CHECKS_OPEN_MAX / 2 <= peak < limits.CHECKS_OPEN_MAX
-    assert sum(probes.values()) > 9 * peak, "waiting probes start as soon as slots are free"
+    assert sum(probes.values()) > 9 * peak, "waiting probes start as soon as permits are free"
     assert 60 < scheduler.late_s(now) < 600
 
 

@@ -224,7 +224,7 @@ def test_undrained_instance_does_not_cancel_a_loss() -> None:
 
 
 def test_braked_lease_is_not_proposed_until_all_its_instances_may_expire() -> None:
-    """Otherwise a shared lease would be proposed and braked again in every slot, filling the log."""
+    """Otherwise a shared lease would be proposed and braked again in every bucket, filling the log."""
     leader = Leader(0.6)
     for number in (1, 2, 3):
         leader.register(number)

@@ -9,7 +9,7 @@ import pytest
 
 from discovery.errors import InvalidInput, NotApplied
 from discovery.lease import carryover
-from discovery.lease.lessor import CARRYOVER_GRACE_S, SLOTS_PER_S, Lessor
+from discovery.lease.lessor import BUCKETS_PER_S, CARRYOVER_GRACE_S, Lessor
 from discovery.model import Lease
 from harness.commands import leased
 
@@ -39,7 +39,7 @@ def test_carried_leases_are_due_neither_early_nor_late(seed):
     new.shorten(old.export(103.0), 7.1)
     for step in range(710, 1300):
         for due in new.due(step / 100):
-            assert 0 <= step / 100 - deadlines.pop(due.id) <= 3 / SLOTS_PER_S
+            assert 0 <= step / 100 - deadlines.pop(due.id) <= 3 / BUCKETS_PER_S
     assert not deadlines
 
 

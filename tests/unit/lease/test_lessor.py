@@ -1,4 +1,4 @@
-"""Lease clocks in virtual time: expiry is never early, at most two slots late, and restarts after an election."""
+"""Lease clocks in virtual time: expiry is never early, at most two buckets late, and restarts after an election."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from discovery import limits
-from discovery.lease.lessor import CHECKPOINT_STEP_S, SLOT_LEASES, SLOTS_PER_S, ExpiredLease, LeaseClock, Lessor
+from discovery.lease.lessor import BUCKET_LEASES, BUCKETS_PER_S, CHECKPOINT_STEP_S, ExpiredLease, LeaseClock, Lessor
 from discovery.model import Lease
 from harness.scale import scaled
 
@@ -40,7 +40,7 @@ class LessorAgainstNaiveModel(RuleBasedStateMachine):
         self.lessor = Lessor()
         self.model: dict[int, tuple[int, float, float]] = {}
         self.taken: set[int] = set()
-        self.released = 0.0  # time of the last release; released leases are due again within two slots
+        self.released = 0.0  # time of the last release; released leases are due again within two buckets
         self.leading = False
 
     @rule(ttls=st.lists(st.integers(1_000, 90_000), max_size=5))
@@ -105,14 +105,14 @@ class LessorAgainstNaiveModel(RuleBasedStateMachine):
     def assert_nothing_overdue(self):
         for id, (_, ttl_s, renewed) in self.model.items():
             if id not in self.taken:
-                assert self.now - max(renewed + ttl_s, self.released) < 2 / SLOTS_PER_S + EPSILON_S, "late"
+                assert self.now - max(renewed + ttl_s, self.released) < 2 / BUCKETS_PER_S + EPSILON_S, "late"
 
     @precondition(lambda self: self.leading)
     @invariant()
     def next_due_is_not_after_first_deadline(self):
         waiting = [renewed + ttl_s for id, (_, ttl_s, renewed) in self.model.items() if id not in self.taken]
         if waiting:
-            assert self.lessor.next_due() <= max(min(waiting), self.now) + 2 / SLOTS_PER_S + EPSILON_S
+            assert self.lessor.next_due() <= max(min(waiting), self.now) + 2 / BUCKETS_PER_S + EPSILON_S
 
     @invariant()
     def remaining_matches_model(self):
@@ -134,7 +134,7 @@ TestLessorAgainstNaiveModel = LessorAgainstNaiveModel.TestCase
     ttl_ms=st.integers(limits.LEASE_TTL_MS_MIN, limits.LEASE_TTL_MS_MAX),
     beats=st.lists(st.floats(0, 0.99), max_size=5),
 )
-def test_lease_expires_never_early_and_at_most_two_slots_late(start_s, ttl_ms, beats):
+def test_lease_expires_never_early_and_at_most_two_buckets_late(start_s, ttl_ms, beats):
     clocks, now, ttl_s = lessor(Lease(1, ttl_ms), now=start_s), start_s, ttl_ms / 1000
     for share in beats:
         now += share * ttl_s
@@ -144,7 +144,7 @@ def test_lease_expires_never_early_and_at_most_two_slots_late(start_s, ttl_ms, b
     while not (expired := clocks.due(now)):
         now = clocks.next_due()
     assert ids(expired) == [1]
-    assert ttl_s - EPSILON_S <= now - renewed <= ttl_s + 2 / SLOTS_PER_S + EPSILON_S
+    assert ttl_s - EPSILON_S <= now - renewed <= ttl_s + 2 / BUCKETS_PER_S + EPSILON_S
 
 
 def test_promote_restarts_full_ttl():
@@ -208,7 +208,7 @@ def test_held_lease_keeps_heartbeats_after_release():
     assert ids(clocks.due(2.25)) == [1]
 
 
-def test_released_lease_is_due_again_in_next_slot():
+def test_released_lease_is_due_again_in_next_bucket():
     clocks = lessor(Lease(1, 1_000))
     clocks.start_evicting([due.id for due in clocks.due(1.1)])
     clocks.release([1], 1.1)
@@ -232,14 +232,14 @@ def test_last_heartbeat_is_unknown_before_first_renewal():
     assert sorted(clocks.due(9.0), key=lambda due: due.id) == [ExpiredLease(1, 1, 6.0), ExpiredLease(2, 1, None)]
 
 
-def test_wheel_discards_empty_slots():
+def test_wheel_discards_empty_buckets():
     clocks = lessor()
     for number in range(50_000):
         now = number * 0.02
         clocks.start(number, 1, limits.LEASE_TTL_MS_MAX, now)
         clocks.forget(number)
     assert len(clocks._wheel._order) < 3_000
-    assert len(clocks._wheel._slots) == 0
+    assert len(clocks._wheel._buckets) == 0
 
 
 def test_idle_long_lease_is_checkpointed_for_next_leader():
@@ -319,7 +319,7 @@ def test_checkpoint_scan_is_sliced():
 
 
 def test_expiry_after_election_does_not_scan_all_renewed_leases():
-    """If all leases shared one slot, moving the renewed ones would delay heartbeats and evictions."""
+    """If all leases shared one bucket, moving the renewed ones would delay heartbeats and evictions."""
     clocks = lessor(*(Lease(id, 10_000) for id in range(1, 20_001)))
     idle = list(range(1, 20_001, 100))
     for id in set(range(1, 20_001)).difference(idle):
@@ -328,10 +328,10 @@ def test_expiry_after_election_does_not_scan_all_renewed_leases():
     expired = []
     while not expired:
         now = clocks.next_due()
-        expired = clocks.due(now, work_max=SLOT_LEASES + len(idle))
-        assert clocks.next_due() > now, "one call must finish the slot"
+        expired = clocks.due(now, work_max=BUCKET_LEASES + len(idle))
+        assert clocks.next_due() > now, "one call must finish the bucket"
     assert ids(expired) == idle
-    assert 10.0 <= now <= 10.0 + 2 / SLOTS_PER_S + EPSILON_S
+    assert 10.0 <= now <= 10.0 + 2 / BUCKETS_PER_S + EPSILON_S
 
 
 @pytest.mark.parametrize("unsettled", ["evicting", "checkpointed", "braked"])
@@ -426,7 +426,7 @@ def test_very_long_lease_is_checkpointed_after_five_minutes():
     assert lessor(Lease(1, 3_600_000)).take_checkpoints(300.0, 10) == [(1, 1, 3_300_000)]
 
 
-def test_checkpoint_batch_spans_slots():
+def test_checkpoint_batch_spans_buckets():
     clocks = lessor(Lease(1, 60_000), *(Lease(id, 62_000) for id in range(2, 9)))
     assert len(clocks.take_checkpoints(40.0, 3)) == 3
 
@@ -474,7 +474,7 @@ def test_parked_lease_is_braked_instead_of_held_until_it_restarts():
     assert clocks.braked == set()
 
 
-def test_awaited_lease_is_not_due_in_any_slot():
+def test_awaited_lease_is_not_due_in_any_bucket():
     clocks = lessor(Lease(1, 1_000))
     clocks.is_awaited = lambda id, now: True
     for _ in range(3):
@@ -500,7 +500,7 @@ def test_carried_lease_leaves_time_for_a_heartbeat_that_the_transfer_delayed():
 
 @pytest.mark.parametrize("moved", [False, True])
 def test_removed_leases_leave_nothing_on_the_wheel(moved):
-    leases = range(SLOT_LEASES + 1)
+    leases = range(BUCKET_LEASES + 1)
     clocks = lessor(*(Lease(id, 10_000) for id in leases))
     if moved:
         clocks.renew_all(leases, 9.0)

@@ -460,7 +460,7 @@ async def test_new_internal_network_is_closed(running):
 
 
 async def test_full_block_is_reported_until_a_quarantine_ends(host):
-    host.ledger().save(ledger.Ledger({f"stopped-{slot}": slot for slot in range(ledger.SIZE)}))
+    host.ledger().save(ledger.Ledger({f"stopped-{position}": position for position in range(ledger.SIZE)}))
     host.start()
     await host.condition("overlay_full")
     assert host.address() == ""

@@ -45,7 +45,7 @@ def test_node_gets_its_configuration_and_the_listeners(make_launcher: Any, tmp_p
     assert settings.config == launcher.config
     assert set(fds) == {sock.fileno() for sock in (*launcher.sockets.http, *launcher.sockets.raft)} | {
         99,
-        int(settings.liveness_slot.split(":")[0]),
+        int(settings.liveness_stamp.split(":")[0]),
     }
     assert settings.feed == str(tmp_path / "feed")
 

@@ -5,20 +5,20 @@ from __future__ import annotations
 import os
 import time
 
-from discovery.system.liveness import LivenessSlot, LivenessTable
+from discovery.system.liveness import LivenessStamp, LivenessTable
 
 
-def test_slot_counts_as_silent_only_after_its_first_update() -> None:
+def test_child_counts_as_silent_only_after_its_first_update() -> None:
     table = LivenessTable()
-    slot = LivenessSlot(f"{os.dup(table.fd)}:3")
+    stamp = LivenessStamp(f"{os.dup(table.fd)}:3")
     now = time.monotonic()
     assert table.silent_s(3, now + 100) == 0.0
-    slot.touch()
+    stamp.touch()
     assert 99 < table.silent_s(3, now + 100) <= 100
     assert table.silent_s(2, now + 100) == 0.0
     table.clear(3)
     assert table.silent_s(3, now + 200) == 0.0
 
 
-def test_empty_slot_argument_disables_reporting() -> None:
-    LivenessSlot("").touch()
+def test_empty_argument_disables_reporting() -> None:
+    LivenessStamp("").touch()

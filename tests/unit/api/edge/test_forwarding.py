@@ -334,7 +334,7 @@ async def test_renewal_does_not_wait_for_writes_that_a_silent_node_holds(edge, m
     assert response.status == 200
 
 
-async def test_blocking_query_takes_no_slot_and_leaves_a_node_with_the_edge(monkeypatch) -> None:
+async def test_blocking_query_takes_no_permit_and_leaves_a_node_with_the_edge(monkeypatch) -> None:
     monkeypatch.setattr(upstream, "IN_FLIGHT_MAX", 0)
     monkeypatch.setattr(upstream, "FIRST_ROUND_S_MAX", 0.05)
     async with scripted_node(None) as paused, scripted_node(OK) as node:

@@ -104,10 +104,10 @@ async def test_backup_header_is_computed_in_a_thread(client: Any, monkeypatch: p
     assert threading.main_thread() not in threads
 
 
-async def test_disconnect_frees_the_backup_slot(client: Any) -> None:
+async def test_disconnect_frees_the_backup_permit(client: Any) -> None:
     await fill(client, 200, 200_000)
     started = 0
-    async with asyncio.timeout(60):  # a slot is freed some time after its disconnect, and a leaked one never
+    async with asyncio.timeout(60):  # a permit is freed some time after its disconnect, and a leaked one never
         while started <= limits.HTTP_BACKUPS_MAX:
             async with client.session.get(f"http://127.0.0.1:{client.port}{PATH}") as response:
                 assert response.status in (200, 503)

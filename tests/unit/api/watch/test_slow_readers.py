@@ -159,7 +159,7 @@ async def test_initial_state_is_sent_at_the_readers_pace(client: Any, registry: 
     assert lines[-1]["kind"] == "synced" or lines[-2]["kind"] == "synced"
 
 
-async def test_stalled_initial_state_gives_its_slot_to_another_watcher(
+async def test_stalled_initial_state_makes_room_for_another_watcher(
     client: Any, registry: Any, watches: Any, slow: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "WATCH_STATES_MAX", 1)
