@@ -211,7 +211,7 @@ class Instance(msgspec.Struct, frozen=True, gc=False, array_like=True):
         status_is_reported: its client has set ``draining`` or ``maintenance`` after registering, so only that client
             can end it. Level 14. From level 16, that also goes for a ``not_ready`` from the client's own checks.
         marks: why it is suspect, in sorted order (:mod:`discovery.traffic.marks`). No client can set them. Level 14.
-        doubt: set if the mark ``port`` is no proof. Level 15.
+        doubt: set if the mark ``port`` is not certain. Level 15.
     """
 
     namespace: str

@@ -1,8 +1,8 @@
 """Decide which instances of a host have closed their ports. No I/O; :mod:`.port_watch` asks the kernel.
 
 An instance is *closed* if a socket once listened at one of its endpoints, none does now, and all refuse connections.
-One open port is enough to keep it, because a mark would take the traffic from that port too. The refusal is required
-because a list of sockets can be incomplete, and because a firewall rule can forward a port on which nothing listens.
+One listening port is enough to keep it, because a mark would take the traffic from that port too. The refusal is
+required because a list of sockets can be incomplete, and a firewall rule can forward a port on which nothing listens.
 
 Times are seconds of a monotonic clock.
 """
@@ -75,7 +75,7 @@ class _Watched(msgspec.Struct, gc=False):
 
     record: InstanceRecord
     endpoints: frozenset[Endpoint]
-    was_open: bool = False
+    has_listened: bool = False
     is_refusing: bool = False
     new_leases: int = 0
     confirm_s: float = -math.inf
@@ -85,7 +85,7 @@ class _Watched(msgspec.Struct, gc=False):
     @property
     def should_listen(self) -> bool:
         # A new process may register before it listens. Further leases are from a script that repeats its request.
-        return self.was_open and self.new_leases != 1
+        return self.has_listened and self.new_leases != 1
 
     def is_closed(self, now: float) -> bool:
         return self.should_listen and (self.is_refusing or now < self.held_until_s)
@@ -145,13 +145,13 @@ class ClosedPorts:
         return watched
 
     def adopt(self, stored: Mapping[Location, InstanceRecord]) -> None:
-        """Take each stored refusal as proof that the port was open, so that a restart of the agent keeps the mark."""
+        """Conclude from each stored refusal that the port once listened, so that a restart keeps the mark."""
         for location, record in stored.items():
             if port_finding(record.spec) not in ("port", "port_unconfirmed"):
                 continue
             watched = self._find(location, record)
-            if watched is not None and not watched.was_open:
-                watched.was_open = True
+            if watched is not None and not watched.has_listened:
+                watched.has_listened = True
                 watched.is_refusing = True
                 watched.new_leases = 0
                 self._unsettled.add(location)
@@ -167,7 +167,7 @@ class ClosedPorts:
         for location in visited:
             watched = self._watched[location]
             if not watched.endpoints.isdisjoint(listening):
-                watched.was_open = True
+                watched.has_listened = True
                 watched.is_refusing = False
                 watched.new_leases = 0
                 watched.confirm_s = now

@@ -42,7 +42,7 @@ class Response(NamedTuple):
 class ProbeHistory:
     """The recent probes of one endpoint.
 
-    A host is *missing* while no node has other proof that it lives. Otherwise it gets only routine probes. These show
+    A host is *missing* while no node has another sign that it lives. Otherwise it gets only routine probes. These show
     whether a firewall drops them, in which case their silence would mean nothing.
 
     Attributes:
@@ -61,7 +61,7 @@ class ProbeHistory:
         self._round_trip_s = 0.0
 
     def set_missing(self, is_missing: bool, now: float) -> None:
-        """Note that the other proof of life has ended or is back."""
+        """Note that the other signs of life have ended or are back."""
         self._is_missing = is_missing
         self._changed_s = now
         self._unanswered.clear()

@@ -20,7 +20,7 @@ IN_FLIGHT_S: Final = 1.0
 
 class _Claim(NamedTuple):
     term: int
-    proof_after: float  # a renewal after this time proves that the holder still runs
+    certain_after: float  # a renewal after this time proves that the holder still runs
     is_copy: bool = False
 
 
@@ -39,7 +39,7 @@ class NameClaims:
         _, claim = self._claims.pop(claimant, (now, None))
         if claim is None or (claim.term != term and not claim.is_copy):  # a new leader restarts all leases
             claim = _Claim(term, max(now, now - silent_s) + IN_FLIGHT_S)
-        if now - silent_s > claim.proof_after:
+        if now - silent_s > claim.certain_after:
             claim = claim._replace(is_copy=True)
         if silent_s >= SILENCE_S and not claim.is_copy:
             return "accept"

@@ -7,7 +7,7 @@ the published instances that have the tags and the port that the client requeste
 2. ``use_priority`` keeps those with the lowest priority value.
 3. ``split`` divides them into one *group* per tag. The other groups take over the share of an empty one.
 4. ``prefer`` narrows each group to the nearest tier that has ``prefer_min`` instances.
-5. Each group hides its *suspect* instances (:mod:`.marks`), also without a policy. A refused connection is proof, and
+5. Each group hides its *suspect* instances (:mod:`.marks`), also without a policy. A refused connection is certain, and
    hides an instance while any other remains. Other marks can be wrong, so they hide all of their instances or none:
    none if they are more than half of the rest. ``min_healthy`` limits both. A tier that cannot do without its suspects
    widens to the next one that can. Suspects still count in the rules before, so they promote no standby and no site,

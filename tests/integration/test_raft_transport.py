@@ -245,7 +245,7 @@ async def test_dialer_without_the_secret_is_refused(secret):
     writer.write(messages.frame(impostor.hello()))
     head = await reader.readexactly(4)
     await reader.readexactly(int.from_bytes(head, "big"))
-    writer.write(messages.frame(messages.encode(AppRequest(1, "k", b""))))  # no proof at all
+    writer.write(messages.frame(messages.encode(AppRequest(1, "k", b""))))  # no signature at all
     with contextlib.suppress(ConnectionResetError):
         assert await asyncio.wait_for(reader.read(), 30.0) == b""
     assert node.events == []

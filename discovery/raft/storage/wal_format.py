@@ -158,8 +158,8 @@ def has_foreign_frames(data: memoryview, offset: int) -> bool:
 def find_later_frame(data: memoryview, offset: int, sequence: int, salt: int) -> int | None:
     """Return the offset of a header that proves that the invalid frame at ``offset`` was once complete, or ``None``.
 
-    ``sequence`` is the number expected at ``offset``. A valid header with a higher number is proof, because it was
-    written after the invalid frame was synced. So is a valid header with any other number at ``offset`` itself.
+    ``sequence`` is the number expected at ``offset``. A valid header with a higher number shows that, because it was
+    written after the invalid frame was synced. So does a valid header with any other number at ``offset`` itself.
     """
     tail = bytes(data[offset:])
     position = tail.find(MAGIC)

@@ -4,15 +4,15 @@ The node with the lower id dials::
 
     dialer                                    listener
     Hello(protocol, node, to, nonce)    ->
-                                        <-    Welcome(node, nonce, announcement, proof)
-    Proof(announcement, proof)          ->
+                                        <-    Welcome(node, nonce, announcement, signature)
+    Confirm(announcement, signature)    ->
                                         <-    Accepted()
 
-A proof is an HMAC-SHA256, keyed with the cluster secret, of the role, both ids, both nonces and the announcement. It
-cannot be replayed, reflected or moved to another connection. Without a secret the proofs are empty. Over TLS, the
-peer's id must also be a DNS name in its certificate. With neither, the transport accepts only loopback peers.
+A signature is an HMAC-SHA256, keyed with the cluster secret, of the role, both ids, both nonces and the announcement.
+It cannot be replayed, reflected or moved to another connection. Without a secret the signatures are empty. Over TLS,
+the peer's id must also be a DNS name in its certificate. With neither, the transport accepts only loopback peers.
 
-During a rotation, a node proves the secret that it uses and accepts proofs of a second one. Over TLS, that may be none.
+During a rotation, a node signs with the secret that it uses, and also accepts a second one. Over TLS, that may be none.
 
 With a secret but without TLS (protocol 2), every later frame carries a tag (:class:`FrameMac`) under per-connection
 keys. An attacker on the path cannot alter, replay, reorder or drop a frame undetected. Only TLS encrypts frames.
@@ -65,14 +65,14 @@ class Welcome(msgspec.Struct, frozen=True, array_like=True, tag="welcome"):
     node: str
     nonce: bytes
     announcement: bytes
-    proof: bytes
+    signature: bytes
 
 
-class Proof(msgspec.Struct, frozen=True, array_like=True, tag="proof"):
-    """The dialer's proof."""
+class Confirm(msgspec.Struct, frozen=True, array_like=True, tag="proof"):
+    """The dialer's signature."""
 
     announcement: bytes
-    proof: bytes
+    signature: bytes
 
 
 class Accepted(msgspec.Struct, frozen=True, array_like=True, tag="accepted"):
@@ -85,7 +85,7 @@ class KeyQuery(msgspec.Struct, frozen=True, array_like=True, tag="key?"):
     to: str
 
 
-_Frame = Hello | Welcome | Proof | Accepted | KeyQuery
+_Frame = Hello | Welcome | Confirm | Accepted | KeyQuery
 _encoder: Final = msgspec.msgpack.Encoder()
 _decoder: Final = msgspec.msgpack.Decoder(_Frame)
 _announcement_decoder: Final = msgspec.msgpack.Decoder(Announcement)
@@ -208,7 +208,7 @@ class Handshake(abc.ABC):
     def _on_frame(self, frame: _Frame) -> bytes | None:
         """Process a decoded frame and return the payload of the response, if any."""
 
-    def _proof(self, secret: bytes | None, role: str, announcement: bytes) -> bytes:
+    def _signature(self, secret: bytes | None, role: str, announcement: bytes) -> bytes:
         return b"" if secret is None else self._mac(secret, role, announcement)
 
     def _mac(self, secret: bytes, role: str, announcement: bytes = b"") -> bytes:
@@ -219,10 +219,10 @@ class Handshake(abc.ABC):
         text = b"".join(len(part).to_bytes(4, "big") + part for part in parts)
         return hmac.new(secret, text, hashlib.sha256).digest()
 
-    def _check_proof(self, role: str, announcement: bytes, proof: bytes) -> None:
+    def _check_signature(self, role: str, announcement: bytes, signature: bytes) -> None:
         others = [other for other in self.other_secrets if other is not None or self._certificate_names is not None]
         for secret in (self._secret, *others):
-            if hmac.compare_digest(self._proof(secret, role, announcement), proof):
+            if hmac.compare_digest(self._signature(secret, role, announcement), signature):
                 self._peer_secret = secret
                 return
         raise Refused(
@@ -256,9 +256,9 @@ class Dialer(Handshake):
         if frame.node != self.peer_id:
             raise Refused(f"is {frame.node} and not {self.peer_id}: the address leads to another node")
         self._peer_nonce = _validate_nonce(frame.nonce, self._nonce)
-        self._check_proof("listener", frame.announcement, frame.proof)
+        self._check_signature("listener", frame.announcement, frame.signature)
         self._accept_announcement(frame.announcement)
-        return _encoder.encode(Proof(self._announcement, self._proof(self._secret, "dialer", self._announcement)))
+        return _encoder.encode(Confirm(self._announcement, self._signature(self._secret, "dialer", self._announcement)))
 
 
 class Listener(Handshake):
@@ -277,8 +277,8 @@ class Listener(Handshake):
         if isinstance(frame, KeyQuery) and frame.to == self._node and self.public_key:
             key, self.public_key = self.public_key, b""  # one response per connection
             return key
-        if isinstance(frame, Proof) and self.peer_id and not self.done:
-            self._check_proof("dialer", frame.announcement, frame.proof)
+        if isinstance(frame, Confirm) and self.peer_id and not self.done:
+            self._check_signature("dialer", frame.announcement, frame.signature)
             self._accept_announcement(frame.announcement)
             self.done = True
             return _encoder.encode(Accepted())
@@ -296,8 +296,8 @@ class Listener(Handshake):
         self.peer_id = hello.node
         self._check_name()
         self._peer_nonce = _validate_nonce(hello.nonce, self._nonce)
-        proof = self._proof(self._secret, "listener", self._announcement)
-        return _encoder.encode(Welcome(self._node, self._nonce, self._announcement, proof))
+        signature = self._signature(self._secret, "listener", self._announcement)
+        return _encoder.encode(Welcome(self._node, self._nonce, self._announcement, signature))
 
 
 def _validate_nonce(nonce: bytes, own: bytes) -> bytes:

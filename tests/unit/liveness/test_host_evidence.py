@@ -78,9 +78,9 @@ def test_removed_member_has_no_vote(node):
     assert not node.detector.receive("n2", Report(), node.now)
 
 
-@pytest.mark.parametrize("proof", [{"responding": ["e0"]}, {"renewed": ["e0"]}, {"feeds": [E0.address]}], ids=str)
-def test_one_proof_of_life_outweighs_all_votes(node, proof):
-    node.hear("n3", **proof)
+@pytest.mark.parametrize("sign", [{"responding": ["e0"]}, {"renewed": ["e0"]}, {"feeds": [E0.address]}], ids=str)
+def test_one_sign_of_life_outweighs_all_votes(node, sign):
+    node.hear("n3", **sign)
     node.hear("n1", silent=["e0"])
     node.hear("n2", silent=["e0"])
     assert node.verdicts() == {}

@@ -58,7 +58,7 @@ def test_step_says_whether_suspects_are_hidden(specs, ppm, ids, reason):
 
 
 @pytest.mark.parametrize("weakened", [{"doubt": "port_unconfirmed"}, {"marks": ("host", "port")}])
-def test_closed_port_is_no_proof_while_its_agent_is_away(weakened):
+def test_closed_port_is_not_certain_while_its_agent_is_away(weakened):
     specs = [replace(closed(id, host=id), **weakened) for id in "ab"]
 
     assert selected([*specs, live("c")]) == "abc"
@@ -103,7 +103,7 @@ def test_canary_whose_ports_all_refuse_gives_up_its_share():
 @pytest.mark.parametrize(
     ("stable", "canary", "ppm"), [(live, suspect, 0), (live, closed, 600_000), (closed, closed, 0)]
 )
-def test_canary_keeps_its_share_without_proof_or_a_replacement(stable, canary, ppm):
+def test_canary_keeps_its_share_without_certainty_or_a_replacement(stable, canary, ppm):
     specs = [stable("a", tags=("v1",)), canary("b", tags=("v2",))]
 
     groups = select(specs, CANARY, HERE, ppm).decision.groups

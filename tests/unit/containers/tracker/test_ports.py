@@ -105,7 +105,7 @@ def listeners(monkeypatch):
     return found
 
 
-async def test_registered_ports_that_have_all_closed_are_proof(listeners):
+async def test_registered_ports_that_have_all_closed_are_certain(listeners):
     changed = []
     watch = watch_of((80, 443), failing=[], on_change=changed.append)
     assert await watch.find(0) == {}  # it has not listened yet

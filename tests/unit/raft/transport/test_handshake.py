@@ -74,16 +74,16 @@ def test_peers_in_adjacent_phases_of_a_rotation_connect(old, dialer_is_ahead):
                 assert sender.tag(b"frame") == receiver.tag(b"frame")
 
 
-def test_proof_cannot_be_replayed_on_another_connection():
+def test_signature_cannot_be_replayed_on_another_connection():
     one, other = dialer(), listener()
-    proof = one.feed(other.feed(one.hello()))
+    confirm = one.feed(other.feed(one.hello()))
     later = listener(nonce=b"m" * 32)
     later.feed(one.hello())
     with pytest.raises(Refused, match="secret"):
-        later.feed(proof)
+        later.feed(confirm)
 
 
-def test_listeners_proof_cannot_be_reflected():
+def test_listeners_signature_cannot_be_reflected():
     other = listener()
     one = dialer()
     welcome = msgspec.msgpack.decode(other.feed(one.hello()))
