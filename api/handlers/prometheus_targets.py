@@ -110,7 +110,7 @@ async def _claims(
             yield owners, claims
             service, owners, claims = (spec.namespace, spec.service), Owners(_rank), []
         addresses = preferred(routed_addresses(spec), family)
-        for port in _ports(spec.ports, selector) or _undeclared_port(spec, selector):
+        for port in _ports(spec.ports, selector) or _unregistered_port(spec, selector):
             owners.claim(record, addresses, port.port)
             claims.append((record, addresses, port))
     yield owners, claims
@@ -132,10 +132,10 @@ def _ports(ports: Iterable[Port], selector: str | None) -> Collection[Port]:
     return by_number.values()
 
 
-def _undeclared_port(spec: Instance, selector: str | None) -> list[Port]:
+def _unregistered_port(spec: Instance, selector: str | None) -> list[Port]:
     """Return the lowest matching port on which a project's container listens. Each further one would mostly fail."""
     meta = dict(spec.meta)
-    # Outside the projects, other hosts reach only declared ports. A host's address leads only to published ones.
+    # Outside the projects, other hosts reach only open ports. A host's address leads only to published ones.
     if projects.PROJECT not in meta or meta.get(reach.PUBLISHED) in spec.addresses:
         return []
     numbers = [number for number in container_meta.listening_numbers(meta) if selector in (None, str(number))]

@@ -145,11 +145,11 @@ def about_port(facts: Facts, callees: list[Json]) -> Iterator[Finding]:
 
 
 def _is_closed(port: int, view: Json) -> bool:
-    """Return whether a container is known not to listen on a port. One that it declares only for UDP is unknown."""
+    """Return whether a container is known not to listen on a port. One that it has only for UDP is unknown."""
     listening = container_meta.listening_ports(view["meta"])
     if not port:
         return listening == frozenset()
-    declared = {f"{each['port']}/{each['protocol']}" for each in view["ports"]}
-    declared.update(view["meta"].get(reach.CLUSTER_PORTS, "").split(","))
-    is_reported = f"{port}/tcp" in declared or f"{port}/udp" not in declared
+    known = {f"{each['port']}/{each['protocol']}" for each in view["ports"]}
+    known.update(view["meta"].get(reach.CLUSTER_PORTS, "").split(","))
+    is_reported = f"{port}/tcp" in known or f"{port}/udp" not in known
     return is_reported and listening is not None and f"{port}/tcp" not in listening

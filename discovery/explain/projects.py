@@ -20,7 +20,7 @@ from discovery.traffic import container_meta, projects, reach
 from discovery.traffic.hosts import Host
 from discovery.traffic.projects import ALLOWING, EVERY, CallerGroup, Opening, PrivateContainer
 
-_ANY_OTHER_PORT: Final = ""  # no container declares it
+_ANY_OTHER_PORT: Final = ""  # no container has it as an open port
 _Identity = CallerGroup | Literal["host"] | None
 
 
@@ -29,7 +29,7 @@ class CallReport:
     """Whether a service or a host may call a service outside the mesh.
 
     Args:
-        port: the port in the name. Without one, a call is allowed if any port is open to the caller.
+        port: the port in the name. Without one, a call is allowed if the caller reaches any port.
         may_call: whether each instance of the caller may call each ready instance; ``None`` if that is unknown.
         hosts: the same for the instances on each of the caller's hosts.
         sources: what the servers at cluster addresses see; at most :data:`instances.LISTED_MAX`.
@@ -358,7 +358,7 @@ def _judge_private(facts: Facts, caller: _Caller, private: PrivateContainer, rou
     is_enforcing = caller.host.network.has_private_projects
     identity = caller.identity if is_enforcing and caller.identity != "host" else None
     openings = _openings(facts)
-    ports = [_typed_port(facts, private.shared_ports)] if facts.typed_port else private.shared_ports
+    ports = [_typed_port(facts, private.open_ports)] if facts.typed_port else private.open_ports
     verdicts = [projects.decide(identity, private, port, openings) for port in (_ANY_OTHER_PORT, *ports)]
 
     if verdicts[0] == "member":
@@ -390,17 +390,17 @@ def _judge_private(facts: Facts, caller: _Caller, private: PrivateContainer, rou
     return Finding("error", code, f"{route}: {cause}.", remedy)
 
 
-def _typed_port(facts: Facts, declared: tuple[str, ...] | list[str]) -> str:
-    """Return the port in the name. It means TCP, unless the container declares it only for UDP."""
+def _typed_port(facts: Facts, ports: tuple[str, ...] | list[str]) -> str:
+    """Return the port in the name. It means TCP, unless ``ports`` has it only for UDP."""
     tcp, udp = f"{facts.typed_port}/tcp", f"{facts.typed_port}/udp"
-    return udp if udp in declared and tcp not in declared else tcp
+    return udp if udp in ports and tcp not in ports else tcp
 
 
 def _reached(identity: CallerGroup | None, private: PrivateContainer, openings: list[Opening]) -> str:
     """Describe the ports that a caller reaches."""
     if projects.decide(identity, private, _ANY_OTHER_PORT, openings) in ALLOWING:
         return "every port"
-    return f"only {brief(private.shared_ports)}" if private.shared_ports else "no port"
+    return f"only {brief(private.open_ports)}" if private.open_ports else "no port"
 
 
 def _opening_remedy(private: PrivateContainer, identity: CallerGroup | None) -> str:

@@ -37,11 +37,11 @@ Reason = Literal[
 - ``local_address``: its address is not that of another machine, or lies in a container bridge or the overlay's range.
 """
 _OF_WHOLE_SERVICE: Final[tuple[Reason, ...]] = ("host_name", "ipv6", "networks")
-_UNDECLARED_PORTS_MAX: Final = 16
+_OTHER_LISTENING_PORTS_MAX: Final = 16
 NOT_REMOTE: Final = ("0.0.0.0/8", "127.0.0.0/8", "169.254.0.0/16", "224.0.0.0/3")
 """The addresses to which no call is ever translated."""
 ANY_PORT: Final = "any"
-"""Stands for the ports that no instance declares. A private container serves those too, for its project."""
+"""Stands for the ports that are open at no instance. A private container serves those too, for its project."""
 
 
 class Endpoint(NamedTuple):
@@ -172,13 +172,13 @@ def shares_by_port(
 def _with_closed_ports(by_port: dict[str, list[Instance]]) -> dict[str, list[Instance]]:
     """Mark each container for the TCP ports at which only others listen. The selection then treats it as a process.
 
-    A port that no instance declares gets an entry if the containers differ in it.
+    A port that is open at no instance gets an entry if the containers differ in it.
     """
     specs = {spec.id: spec for serving in by_port.values() for spec in serving}
     listening = {id: container_meta.listening_ports(dict(spec.meta)) for id, spec in specs.items()}
     listeners = Counter(port for ports in filter(None, listening.values()) for port in ports)
     # Some programs also listen on a random port, so each replica has another.
-    usual = sorted(listeners, key=lambda port: (-listeners[port], len(port), port))[:_UNDECLARED_PORTS_MAX]
+    usual = sorted(listeners, key=lambda port: (-listeners[port], len(port), port))[:_OTHER_LISTENING_PORTS_MAX]
     marked = dict(by_port)
     for port in {*usual, *(listeners.keys() & by_port.keys())}:
         serving = by_port.get(port) or by_port.get(ANY_PORT, [])

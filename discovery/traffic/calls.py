@@ -23,7 +23,7 @@ Reason = Literal["private", "other_network", "port_not_open", "no_instance", "cl
 """Why a call was refused.
 
 - ``private``, ``other_network``: as in :data:`discovery.traffic.projects.Verdict`.
-- ``port_not_open``: the service has instances, but none has declared the port.
+- ``port_not_open``: the service has instances, but the port is open at none.
 - ``no_instance``: the address leads nowhere for this caller.
 - ``closed``: the call has arrived, but nothing listens.
 """

@@ -21,19 +21,19 @@ PROJECT: Final = "container.project"
 INTERNAL: Final = "container.internal"
 """The key that marks a container whose networks are all internal, on a host with private projects."""
 _NETWORKS: Final = "container.project_networks"
-_SHARED_PORTS: Final = "container.shared_ports"
+_OPEN_PORTS: Final = "container.shared_ports"
 _OPEN_TO: Final = "container.open_to"
 
-Verdict = Literal["member", "opened", "shared_port", "other_network", "private"]
+Verdict = Literal["member", "opened", "open_port", "other_network", "private"]
 """Why a call is allowed or refused.
 
 - ``member``: the caller is in the same project, and shares a network with the container.
 - ``opened``: a label or ``discovery overlay open`` has opened the container to the caller.
-- ``shared_port``: the port is labeled, or published beyond loopback.
+- ``open_port``: the port is labeled, or published beyond loopback.
 - ``other_network``: refused; the caller is in the same project, but shares no network with the container.
 - ``private``: refused; the caller is anything else, including another host itself.
 """
-ALLOWING: Final[frozenset[Verdict]] = frozenset({"member", "opened", "shared_port"})
+ALLOWING: Final[frozenset[Verdict]] = frozenset({"member", "opened", "open_port"})
 
 
 class CallerGroup(msgspec.Struct, frozen=True, order=True):
@@ -95,13 +95,13 @@ class PrivateContainer(msgspec.Struct, frozen=True):
 
     Args:
         service: its Compose service.
-        shared_ports: those that it labels, or publishes beyond loopback.
+        open_ports: those that it labels, or publishes beyond loopback.
         open_to: the callers in its label ``discovery.open_to``.
     """
 
     service: str
     group: CallerGroup
-    shared_ports: tuple[str, ...] = ()
+    open_ports: tuple[str, ...] = msgspec.field(default=(), name="shared_ports")
     open_to: tuple[str, ...] = ()
 
     def is_open_to(self, project: str, openings: Iterable[Opening]) -> bool:
@@ -122,7 +122,7 @@ class PrivateContainer(msgspec.Struct, frozen=True):
 
     def to_meta(self) -> dict[str, str]:
         """Return the metadata from which ``discovery explain`` tells who may call. Long lists are cut short."""
-        lists = {_NETWORKS: self.group.networks, _SHARED_PORTS: self.shared_ports, _OPEN_TO: self.open_to}
+        lists = {_NETWORKS: self.group.networks, _OPEN_PORTS: self.open_ports, _OPEN_TO: self.open_to}
         meta = {PROJECT: f"{self.service}.{self.group.project}"}
         for key, items in lists.items():
             if items:
@@ -140,7 +140,7 @@ def from_meta(meta: Mapping[str, str]) -> PrivateContainer | None:
 
     service, _, project = meta[PROJECT].partition(".")
     group = CallerGroup(project, items(_NETWORKS))
-    return PrivateContainer(service, group, items(_SHARED_PORTS), items(_OPEN_TO))
+    return PrivateContainer(service, group, items(_OPEN_PORTS), items(_OPEN_TO))
 
 
 def is_last_resort(status: str, priority: int, meta: Mapping[str, str], *, has_sole_host: bool) -> bool:
@@ -170,7 +170,7 @@ def decide(caller: CallerGroup | None, target: PrivateContainer, port: str, open
     """
     if verdict := target.opens_every_port(caller, openings):
         return verdict
-    if port in target.shared_ports:
-        return "shared_port"
+    if port in target.open_ports:
+        return "open_port"
     is_in_project = caller is not None and caller.project == target.group.project
     return "other_network" if is_in_project else "private"

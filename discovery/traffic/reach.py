@@ -134,7 +134,7 @@ def decide(
 
     cluster_address = meta.get(CLUSTER_ADDRESS, "")
     if viewpoint.has_overlay and not is_other_site and is_canonical(cluster_address):
-        # A route leads to every port, but a cluster address only to the declared ones.
+        # A route leads to every port, but a cluster address only to the open ones.
         is_routed = bool(addresses) and is_within(addresses[0], viewpoint.routed_bridges)
         if not is_routed:
             return Reach((cluster_address,), "overlay")

@@ -149,7 +149,7 @@ def test_closed_port_of_a_permanent_instance_fires_but_a_reload_does_not(
     with socket.create_server(address):
         options = ("--address", address[0], "--port", str(address[1]), "--ttl", "none")
         run_cli("register", "mail", *options, env=site.environment(edge))
-        throughout(lambda: not mark_events(site, edge), 2, "no mark while the host sees the open port")
+        throughout(lambda: not mark_events(site, edge), 2, "no mark while the host sees the listening port")
 
     eventually(lambda: mark_events(site, edge) == ["suspect port"], MINUTE_S, "the mark during the reload")
     throughout(lambda: not down(edge), RELOAD_S, "no outage during the reload")

@@ -301,7 +301,7 @@ class TestWithOverlay(Faults):
         wait_for_calls([n2], "web")
         assert "web" not in call(n2, "caller", "web", port=81)
         n2.output(f"ip route add 10.77.1.0/24 via {n1.address}")
-        eventually(lambda: call(n2, "caller", "web", port=81) == {"web": 1}, TIMEOUT_S, "the undeclared port")
+        eventually(lambda: call(n2, "caller", "web", port=81) == {"web": 1}, TIMEOUT_S, "the unexposed port")
 
     def test_application_of_the_guide(self, hosts):
         n1, n2, n3 = hosts

@@ -57,7 +57,7 @@ def timed_results(host, container):
     return [(datetime.fromisoformat(at).timestamp(), result) for at, result in (line.split(" ", 1) for line in lines)]
 
 
-@pytest.mark.parametrize("keys", [{"expose": [PORT]}, {}], ids=["exposed", "undeclared"])
+@pytest.mark.parametrize("keys", [{"expose": [PORT]}, {}], ids=["exposed", "unexposed"])
 def test_killed_server_fails_calls_for_at_most_two_seconds(hosts, keys):
     n1, n2, n3 = hosts
     client = {"image": GLIBC, "command": f"identity http api.shop {PORT} 0 10", "labels": REPLICAS}

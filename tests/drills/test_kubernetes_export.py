@@ -159,7 +159,7 @@ def test_traffic_avoids_a_suspect_instance_unless_min_healthy_needs_it(tmp_path)
 
         with backend(network, edge.number):
             wait_for(node.number, edge.number)
-            throughout(lambda: readiness() == [True, True], 2, "the open ports")
+            throughout(lambda: readiness() == [True, True], 2, "the listening ports")
         wait_for(node.number)
 
         with backend(network, edge.number):

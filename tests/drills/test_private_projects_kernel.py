@@ -24,7 +24,7 @@ SERVICE = "10.210.255.1"
 BACK = CallerGroup("shop", ("shop_back",))
 FRONT = CallerGroup("shop", ("shop_front",))
 BLOG = CallerGroup("blog", ("shop_back",))  # it has joined a network of shop
-DECLARED, UNDECLARED = 80, 81
+EXPOSED, UNEXPOSED = 80, 81
 PATIENCE_S = 120  # TCP gives up after 127 s; under emulation, applying the rules takes over 10 s
 PRIVATE = PrivateContainer("web", BACK)
 
@@ -92,7 +92,7 @@ def test_kernel_agrees_with_the_rule_and_refuses_at_once(shop, br_netfilter):
             callers[shop.start(host, group, bridge)] = group
     variants = [
         (PRIVATE, ()),
-        (replace(PRIVATE, shared_ports=("80/tcp",)), ()),
+        (replace(PRIVATE, open_ports=("80/tcp",)), ()),
         (replace(PRIVATE, open_to=("blog",)), ()),
         (PRIVATE, (Opening("web.shop", "*"),)),
         (PRIVATE, (Opening("db.shop", "*"), Opening("*", "shop"))),
@@ -103,7 +103,7 @@ def test_kernel_agrees_with_the_rule_and_refuses_at_once(shop, br_netfilter):
         shop.apply()
         for caller, group in callers.items():
             for address in (WEB, SERVICE):
-                for port in (DECLARED, UNDECLARED):
+                for port in (EXPOSED, UNEXPOSED):
                     verdict = projects.decide(group, private, f"{port}/tcp", shop.openings)
                     expected = "web" if verdict in projects.ALLOWING else REFUSED
                     assert caller.call(address, port) == expected, (caller.name, address, port, verdict)
@@ -111,7 +111,7 @@ def test_kernel_agrees_with_the_rule_and_refuses_at_once(shop, br_netfilter):
 
 @pytest.mark.parametrize("br_netfilter", [0, 1])
 def test_only_members_call_a_last_resort(shop, br_netfilter):
-    shop.target = replace(shop.target, private=replace(PRIVATE, shared_ports=("80/tcp", "80/udp")))
+    shop.target = replace(shop.target, private=replace(PRIVATE, open_ports=("80/tcp", "80/udp")))
     callers = {host: (shop.start(host, BACK), shop.start(host, BLOG, "br0")) for host in shop.hosts}
     shop.apply()
 
@@ -273,39 +273,39 @@ def test_udp_follows_the_same_rule(shop):
     shop.apply()
 
     for member in members:
-        assert member.send(SERVICE, UNDECLARED) == "web", member.name
+        assert member.send(SERVICE, UNEXPOSED) == "web", member.name
     for stranger in strangers:
-        assert stranger.send(SERVICE, DECLARED) == REFUSED, stranger.name
+        assert stranger.send(SERVICE, EXPOSED) == REFUSED, stranger.name
 
 
 def test_own_host_and_the_container_itself_reach_every_port(shop):
     shop.apply()
 
     for address in (WEB, SERVICE):
-        assert shop.site.here.call(address, UNDECLARED) == "web"
-        assert shop.site.web.call(address, UNDECLARED) == "web"
+        assert shop.site.here.call(address, UNEXPOSED) == "web"
+        assert shop.site.web.call(address, UNEXPOSED) == "web"
 
 
-def test_host_without_private_projects_reaches_only_shared_ports(shop):
+def test_host_without_private_projects_reaches_only_open_ports(shop):
     there = shop.site.there
     there.member = replace(there.member, has_private_projects=False, group_addresses=())
     member = shop.start(there, BACK)
-    shop.target = replace(shop.target, private=replace(PRIVATE, shared_ports=("80/udp",)))
+    shop.target = replace(shop.target, private=replace(PRIVATE, open_ports=("80/udp",)))
     shop.apply()
 
     for caller in (there, member):
-        assert caller.call(WEB, DECLARED) == REFUSED, caller.name
-        assert caller.send(WEB, DECLARED) == "web", caller.name
+        assert caller.call(WEB, EXPOSED) == REFUSED, caller.name
+        assert caller.send(WEB, EXPOSED) == "web", caller.name
 
 
 @pytest.mark.parametrize("host", ["here", "there"])
 def test_call_of_a_new_container_waits_until_its_host_has_identified_it(shop, host):
     shop.apply()
     member = shop.start(getattr(shop.site, host), BACK)
-    assert member.call(SERVICE, UNDECLARED, SILENCE_S) == DROPPED
+    assert member.call(SERVICE, UNEXPOSED, SILENCE_S) == DROPPED
 
     with ThreadPoolExecutor() as pool:
-        call = pool.submit(member.call, SERVICE, UNDECLARED, PATIENCE_S)
+        call = pool.submit(member.call, SERVICE, UNEXPOSED, PATIENCE_S)
         time.sleep(SILENCE_S)  # its first packet is lost
         shop.apply()
 
@@ -320,7 +320,7 @@ def test_next_owner_of_a_bridge_address_does_not_inherit_access(shop, host):
 
     successor = host.start("successor", "br1", "172.18.0.50")
 
-    assert successor.call(WEB, UNDECLARED, SILENCE_S) == DROPPED
+    assert successor.call(WEB, UNEXPOSED, SILENCE_S) == DROPPED
 
 
 def test_members_address_on_another_bridge_gives_no_access(shop):
@@ -333,8 +333,8 @@ def test_members_address_on_another_bridge_gives_no_access(shop):
 
     with stranger.open_socket(socket.SOCK_DGRAM) as sock:
         sock.bind(("172.17.0.77", 0))
-        sock.sendto(b"forged", (WEB, UNDECLARED))
-    assert here.send(WEB, UNDECLARED) == "web"  # the server has read all earlier datagrams
+        sock.sendto(b"forged", (WEB, UNEXPOSED))
+    assert here.send(WEB, UNEXPOSED) == "web"  # the server has read all earlier datagrams
 
     assert b"forged" not in shop.site.web.datagrams
 

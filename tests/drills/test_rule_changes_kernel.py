@@ -40,7 +40,7 @@ def with_groups(rng, host):
 def random_target(rng, position):
     attachments = [Attachment(f"br{n}", f"172.{17 + n}.0.{position}", rng.random() < 0.7) for n in range(2)]
     attached = rng.sample(attachments, rng.randint(1, 2))
-    private = PrivateContainer("web", rng.choice(GROUPS), shared_ports=tuple(some(rng, ["80/tcp"])))
+    private = PrivateContainer("web", rng.choice(GROUPS), open_ports=tuple(some(rng, ["80/tcp"])))
     return Target(
         attachments=tuple(attached),
         ports={port: rng.choice(attached).address for port in some(rng, PORTS)},

@@ -99,9 +99,9 @@ def test_only_services_that_have_crashed_are_in_a_crash_loop(tmp_path: Path) -> 
         node.options = ["--http-advertise", link_url]  # otherwise the edge would learn a way around the link
         edge = secured.start().join(options=["--follow", link_url])
         token = node.create_token("app", "register:default")
-        open_port = stack.enter_context(TcpServer(HOST, free_port())).port
-        local = [Provider(kind, f"local-{kind}", edge, token, open_port) for kind in KINDS]
-        remote = [Provider(kind, f"remote-{kind}", node, token, open_port) for kind in ("leased", "eureka")]
+        listening_port = stack.enter_context(TcpServer(HOST, free_port())).port
+        local = [Provider(kind, f"local-{kind}", edge, token, listening_port) for kind in KINDS]
+        remote = [Provider(kind, f"remote-{kind}", node, token, listening_port) for kind in ("leased", "eureka")]
         crashing = [Provider(kind, f"crashing-{kind}", node, token, free_port()) for kind in KINDS]
         survivors = [*local, *remote]
         everyone = [*survivors, *crashing]

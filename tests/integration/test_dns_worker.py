@@ -150,7 +150,7 @@ def test_port_stays_closed_while_the_node_process_starts(tmp_path: Path) -> None
 @pytest.mark.long
 def test_port_opens_if_the_node_process_never_starts(tmp_path: Path) -> None:
     with DnsWorker(tmp_path / "feed") as worker:
-        reply = eventually(lambda: worker.query(query_packet(WEB)), 60, "the open port")
+        reply = eventually(lambda: worker.query(query_packet(WEB)), 60, "the listening port")
 
         assert parsed(reply).header.rcode == codes.SERVFAIL
 

@@ -497,7 +497,7 @@ def test_ui_and_command_line_show_a_closed_port(page: Any, node: Node) -> None:
     status = row(page, "closing").locator(".status")
     with socket.create_server(("127.0.0.1", 0)) as listener:
         node.register("marked", "closing", "127.0.0.1", ports={"http": listener.getsockname()[1]}, ttl=None)
-        throughout(lambda: status.inner_text() == "ready", 2, "no mark while the host sees the open port")
+        throughout(lambda: status.inner_text() == "ready", 2, "no mark while the host sees the listening port")
 
     status.filter(has_text="suspect").wait_for()
     assert "its port has closed" in row(page, "closing").inner_text()

@@ -400,7 +400,7 @@ def test_envoy_calls_neither_a_suspect_nor_a_standby(mesh: Mesh) -> None:
     mesh.register("marked", "v2-a", priority=1)
     mesh.expect("marked.default", "closing", "v1-a", on="Envoy")
     envoy = mesh.clients["Envoy on the edge"]
-    throughout(lambda: "closing" in envoy("marked.default", 20), 2, "calls while the host sees the open port")
+    throughout(lambda: "closing" in envoy("marked.default", 20), 2, "calls while the host sees the listening port")
 
     backend.send_signal(signal.SIGUSR1)
 

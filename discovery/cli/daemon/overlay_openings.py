@@ -104,7 +104,7 @@ def close_target(target: str, caller: str, as_json: bool, client: http.Client) -
 def _needing(
     client: http.Client, rows: Sequence[callers.Row], closed: tuple[str, str], remaining: Sequence[Mapping[str, str]]
 ) -> list[callers.Row]:
-    """Return the calls that only the closed opening allowed: no label, shared port, network or other opening does."""
+    """Return the calls that only the closed opening allowed: no label, open port, network or other opening does."""
     from discovery.traffic import projects
 
     rows = [row for row in rows if closed[1] in (projects.EVERY, row["caller"]["project"])]

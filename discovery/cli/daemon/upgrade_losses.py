@@ -79,7 +79,7 @@ def closing_ports(metas: Iterable[Mapping[str, str]], openings: Sequence[project
         private = projects.from_meta(meta)
         if private is not None and not private.is_open_to(projects.EVERY, openings):
             exposed = set(filter(None, meta.get(CLUSTER_PORTS, "").split(",")))
-            found |= {f"{meta[projects.PROJECT]}:{port}" for port in exposed.difference(private.shared_ports)}
+            found |= {f"{meta[projects.PROJECT]}:{port}" for port in exposed.difference(private.open_ports)}
     return sorted(found)
 
 

@@ -9,7 +9,7 @@ from discovery.containers.model import compose
 from discovery.containers.model.container import Container, Inspected
 from discovery.containers.model.labels import DEFAULT_NAMESPACE
 from discovery.containers.model.selection import Sources, select_services
-from discovery.network.model.targets import open_ports, private_container
+from discovery.network.model.targets import labeled_or_exposed_ports, private_container
 from discovery.text import brief
 from discovery.traffic.projects import EVERY, Opening, PrivateContainer
 
@@ -44,7 +44,8 @@ def _private(containers: Sequence[Container], sources: Sources) -> list[_Service
         specs = select_services(container, sources, DEFAULT_NAMESPACE).specs
         private = private_container(Inspected(container, networks={}), specs)
         if private is not None and not compose.is_one_off(container.labels):
-            ports = sorted({(port.port, port.protocol) for spec in specs for port in open_ports(container, spec)})
+            open_so_far = [port for spec in specs for port in labeled_or_exposed_ports(container, spec)]
+            ports = sorted({(port.port, port.protocol) for port in open_so_far})
             found.add((private, tuple(f"{number}/{protocol}" for number, protocol in ports)))
     return sorted(found, key=lambda each: (each[0].group.project, each[0].service))
 
@@ -53,11 +54,11 @@ def _becoming_private(services: Sequence[_Service], openings: Sequence[Opening])
     rows = []
     for private, ports in services:
         name = f"{private.service}.{private.group.project}"
-        lost = [port for port in ports if port not in private.shared_ports]
+        lost = [port for port in ports if port not in private.open_ports]
         if private.is_open_to(EVERY, openings):
             rows.append((name, "", "all"))
         else:
-            rows.append((name, " ".join(lost), " ".join(private.shared_ports)))
+            rows.append((name, " ".join(lost), " ".join(private.open_ports)))
     if rows:
         yield "These Compose services become private to their projects:"
         yield from _table(("SERVICE", "OTHER PROJECTS LOSE", "THEY KEEP"), rows)

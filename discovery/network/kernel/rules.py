@@ -57,7 +57,7 @@ table ip discovery_overlay {
     # The first three have bridge addresses.
     set private { type ipv4_addr; }
     set open_to_all { type ipv4_addr; }
-    set shared_ports { type ipv4_addr . inet_proto . inet_service; }
+    set open_ports { type ipv4_addr . inet_proto . inet_service; }
     set private_cluster_addresses { type ipv4_addr; }
     set private_blocks { type ipv4_addr; }
     set namesakes { type ifname . ipv4_addr . ipv4_addr; }
@@ -229,7 +229,7 @@ table ip discovery_overlay {
     }
     # This sees the final destination, so it also covers the calls to a service address.
     chain private_call {
-        ip daddr . meta l4proto . th dport @shared_ports goto allow
+        ip daddr . meta l4proto . th dport @open_ports goto allow
         ip daddr @open_to_all goto allow
         iifname $link ip saddr vmap @remote_callers
         meta mark & $unknown_port == 0 iifname . ip saddr vmap @local_callers
@@ -442,8 +442,8 @@ def _access_elements(plan: KernelPlan, chains: Mapping[frozenset[str], str]) -> 
             yield from (("private", attachment.address) for attachment in target.attachments)
         for (port, protocol), bridge_address in target.ports.items():
             # A container outside the projects may share the network of a private one.
-            if target.private is None or f"{port}/{protocol}" in target.private.shared_ports:
-                yield "shared_ports", f"{bridge_address} . {protocol} . {port}"
+            if target.private is None or f"{port}/{protocol}" in target.private.open_ports:
+                yield "open_ports", f"{bridge_address} . {protocol} . {port}"
 
 
 def _quoted(interface: str) -> str:

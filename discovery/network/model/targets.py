@@ -72,7 +72,8 @@ def target_of(inspected: Inspected, options: Options, bridges: list[Link]) -> Ta
             reason = found
         else:
             attachments |= {each.bridge: each for each in found}
-            ports |= {(port.port, port.protocol): found[0].address for port in open_ports(container, spec)}
+            mapped = labeled_or_exposed_ports(container, spec)
+            ports |= {(port.port, port.protocol): found[0].address for port in mapped}
             instances.append((spec.namespace, spec.service, spec.id or container.short_id))
     if not instances:
         return reason
@@ -108,9 +109,9 @@ def private_container(inspected: Inspected, specs: Sequence[ServiceSpec]) -> Pri
     if member is None or group is None:
         return None
     labeled = [port for spec in specs if spec.has_labeled_ports for port in spec.ports]
-    shared = [*labeled, *_published_ports(container)]
+    open_ports = [*labeled, *_published_ports(container)]
     open_to = sorted({project for spec in specs for project in spec.open_to})
-    return PrivateContainer(member[1], group, _texts(shared), tuple(open_to))
+    return PrivateContainer(member[1], group, _texts(open_ports), tuple(open_to))
 
 
 def callers_of(inspected: Inspected, bridges: list[Link]) -> Iterator[tuple[Caller, CallerGroup | None]]:
@@ -162,8 +163,8 @@ def _attachments(
     return sorted(attachments, key=lambda each: each.bridge != default_bridge)
 
 
-def open_ports(container: Container, spec: ServiceSpec) -> tuple[Port, ...]:
-    """Return the ports that other hosts reach. Publishing a port only on loopback says that it is private."""
+def labeled_or_exposed_ports(container: Container, spec: ServiceSpec) -> tuple[Port, ...]:
+    """Return the ports that are open unless the container is private. One published only on loopback is not."""
     if spec.has_labeled_ports:
         return spec.ports
     return tuple(port for port in container.exposed if not _is_only_on_loopback(container, port))

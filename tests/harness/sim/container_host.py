@@ -246,7 +246,7 @@ class SimKernel:
         self.failure: type[OSError] | None = None
         self.plan: KernelPlan | None = None
         self._engine = engine
-        self._open_ports: set[str] = set()
+        self._released_bridge_ports: set[str] = set()
 
     def callees(self, address: str) -> list[Run]:
         """Return the containers that calls to a cluster address or a service address may reach."""
@@ -259,7 +259,7 @@ class SimKernel:
             slots = destinations(plan.balancing.slots.get(address, {}), PORT)
             translated = {each for each in slots if (address, each) in plan.services.translations}
         runs = self._engine.running.values()
-        return [run for run in runs if run.address in translated and run.bridge_port in self._open_ports]
+        return [run for run in runs if run.address in translated and run.bridge_port in self._released_bridge_ports]
 
     def Kernel(self) -> SimKernel:
         return self
@@ -276,7 +276,7 @@ class SimKernel:
         if self.failure:
             raise self.failure("nft has failed")
         self.plan = plan
-        self._open_ports.update(link.name for link in state.links)
+        self._released_bridge_ports.update(link.name for link in state.links)
 
     def apply_balancing(self, plan: KernelPlan) -> None:
         assert self.plan is not None

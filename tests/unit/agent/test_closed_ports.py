@@ -76,7 +76,7 @@ def test_mark_ends_when_the_port_reopens(marked):
     assert not marked.is_marked
 
 
-def test_one_open_port_keeps_the_instance():
+def test_one_listening_port_keeps_the_instance():
     machine = Machine(ports=(Port("http", 80), Port("admin", 81), Port("dns", 53, "udp")))
     machine.see(HTTP, ADMIN)
     machine.see(HTTP)

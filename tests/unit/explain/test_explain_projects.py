@@ -62,11 +62,11 @@ async def test_second_caller_of_an_opening_is_not_dropped_silently(site):
     assert "one project" in (await site.text("overlay", "open", "shop", "--to", "a", "--to", "b", code=2)).stderr
 
 
-def member(name, on, project="shop", *, networks=("net",), environment="", declared_ports=(), **access):
+def member(name, on, project="shop", *, networks=("net",), environment="", cluster_ports=(), **access):
     """Describe the instance of a private container on the host with the number ``on``."""
     private = PrivateContainer(name, CallerGroup(project, networks), **access)
     meta = private.to_meta() | {reach.CONTAINER_ID: "c", reach.CLUSTER_ADDRESS: f"10.210.{on}.2"}
-    meta |= {reach.CLUSTER_PORTS: ",".join(declared_ports), reach.ENVIRONMENT: environment}
+    meta |= {reach.CLUSTER_PORTS: ",".join(cluster_ports), reach.ENVIRONMENT: environment}
     pairs = tuple(sorted((key, value) for key, value in meta.items() if value))
     namespace = namespace_in(environment, project)
     return Instance(namespace, name, f"{name}-{on}", ("172.17.0.2",), meta=pairs, host=f"h{on}")
@@ -81,8 +81,8 @@ def codes(explanation):
     return [finding["code"] for finding in explanation["findings"]]
 
 
-DB = member("db", 1, declared_ports=("5432/tcp",))
-WEB = member("web", 1, declared_ports=("80/tcp", "9090/tcp"), shared_ports=("80/tcp",), open_to=("proxy",))
+DB = member("db", 1, cluster_ports=("5432/tcp",))
+WEB = member("web", 1, cluster_ports=("80/tcp", "9090/tcp"), open_ports=("80/tcp",), open_to=("proxy",))
 HOSTS = [adopted(1, service("db", aliases=("postgres",)), service("web")), adopted(2)]
 STAGING = [adopted(1, service("db"), environment="production"), adopted(2, service("db"), environment="staging")]
 STAGED_DBS = [member("db", 1, environment="production"), member("db", 2, environment="staging")]

@@ -55,8 +55,8 @@ def test_only_published_and_labeled_ports_are_shared():
     plain = target_of(inspected(), OPTIONS, BRIDGES)
     labeled = target_of(inspected(port="9100"), OPTIONS, BRIDGES)
 
-    assert plain.private.shared_ports == ("80/tcp",)
-    assert labeled.private.shared_ports == ("80/tcp", "9100/tcp")
+    assert plain.private.open_ports == ("80/tcp",)
+    assert labeled.private.open_ports == ("80/tcp", "9100/tcp")
     assert set(labeled.ports) == {(80, "tcp"), (9100, "tcp")}
 
 

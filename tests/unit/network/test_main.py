@@ -48,7 +48,7 @@ class FakeKernel:
         self.has_guard = True
         self.is_failing = False
         self.plans = []
-        self.open_ports = set()
+        self.released_bridge_ports = set()
         self.observations = 0
         self.dropped_calls = 0
         self.service_error = ""
@@ -86,7 +86,7 @@ class FakeKernel:
         if self.is_failing:
             raise OSError("no VXLAN")
         self.plans.append(plan)
-        self.open_ports |= {link.name for link in state.links if link.master}
+        self.released_bridge_ports |= {link.name for link in state.links if link.master}
         self.balancing = plan.balancing
         self.has_tunnel = True
         self.needs_repair = False
@@ -399,10 +399,10 @@ async def test_new_port_stays_closed_while_it_may_have_the_address_of_a_disconne
 
     running.kernel.links.append(Link("veth1", "veth", "docker0"))
     await running.full_round()
-    assert not running.kernel.open_ports
+    assert not running.kernel.released_bridge_ports
 
     running.engine.inspections_released.set()
-    await until(lambda: running.kernel.open_ports)
+    await until(lambda: running.kernel.released_bridge_ports)
     assert running.kernel.plans[-1].translations() == {(ADDRESS, address)}
 
 

@@ -44,7 +44,7 @@ def test_tables_have_the_peers_and_the_open_ports():
         "targets": ["172.17.0.2"],
         "translations": ["10.210.1.2 . 172.17.0.2"],
         "ports": ["10.210.1.2 . tcp . 80"],
-        "shared_ports": ["172.17.0.2 . tcp . 80"],
+        "open_ports": ["172.17.0.2 . tcp . 80"],
         "neighbors": ['"br0" . 10.210.1.2'],
         "by_bridge": ['"br0" . 10.210.1.2 : 172.17.0.2'],
         "by_address": ["10.210.1.2 : 172.17.0.2"],
@@ -89,10 +89,10 @@ def test_change_names_only_the_elements_that_differ():
     after = rules.ruleset(KernelPlan(TUNNEL, others | {"10.210.1.2": replace(WEB, ports={(81, "tcp"): "172.17.0.2"})}))
 
     assert rules.transaction(before, after).splitlines() == [
+        "delete element ip discovery_overlay open_ports { 172.17.0.2 . tcp . 80 }",
         "delete element ip discovery_overlay ports { 10.210.1.2 . tcp . 80 }",
-        "delete element ip discovery_overlay shared_ports { 172.17.0.2 . tcp . 80 }",
+        "add element ip discovery_overlay open_ports { 172.17.0.2 . tcp . 81 }",
         "add element ip discovery_overlay ports { 10.210.1.2 . tcp . 81 }",
-        "add element ip discovery_overlay shared_ports { 172.17.0.2 . tcp . 81 }",
     ]
 
 

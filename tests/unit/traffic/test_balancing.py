@@ -156,9 +156,9 @@ def test_slots_follow_the_selection_rule(seed):
         assert 100 * result.get(spec.id, 0) / total == pytest.approx(outcome.percent, abs=1.5)
 
 
-def replica(id, listening, declared="", **fields):
+def replica(id, listening, cluster_ports="", **fields):
     """Return a container of a private project."""
-    meta = {"cluster_address": f"10.210.1.{ord(id)}", "cluster_ports": declared, "project": "web.shop"}
+    meta = {"cluster_address": f"10.210.1.{ord(id)}", "cluster_ports": cluster_ports, "project": "web.shop"}
     meta |= {} if listening is None else {"listening": listening}
     return replace(container(id, "h1", "172.17.0.2", **meta), ports=(), **fields)
 
@@ -167,7 +167,7 @@ def callees(instances, port, policy=None):
     return set(slots(instances, policy, port) or slots(instances, policy, balancing.ANY_PORT))
 
 
-@pytest.mark.parametrize("declared", ["", "80/tcp"])
+@pytest.mark.parametrize("cluster_ports", ["", "80/tcp"])
 @pytest.mark.parametrize(
     ("a", "b", "expected"),
     [
@@ -178,8 +178,8 @@ def callees(instances, port, policy=None):
         ("80/tcp", None, "ab"),
     ],
 )
-def test_port_uses_only_the_replicas_that_listen_if_any_does(declared, a, b, expected):
-    assert callees([replica("a", a, declared), replica("b", b, declared)], "80/tcp") == set(expected)
+def test_port_uses_only_the_replicas_that_listen_if_any_does(cluster_ports, a, b, expected):
+    assert callees([replica("a", a, cluster_ports), replica("b", b, cluster_ports)], "80/tcp") == set(expected)
 
 
 def test_side_port_leads_to_its_replica_and_affects_no_other_port():

@@ -171,7 +171,7 @@ LISTENS = {"container.project": "web.shop", "container.listening": "10000/tcp,80
         ({"container.listening": "8080/tcp"}, [], "", []),
     ],
 )
-async def test_container_of_a_project_gets_one_target_that_it_has_not_declared(
+async def test_container_of_a_project_gets_one_target_that_it_has_not_registered(
     client: Any, meta: dict[str, str], ports: list[int], query: str, expected: list[str]
 ) -> None:
     await client.register("web-0", meta=meta, ports=[{"port": port} for port in ports])

@@ -10,6 +10,6 @@ def meta(service, **access):
 
 
 def test_only_the_exposed_ports_of_closed_containers_are_listed():
-    metas = [meta("web", shared_ports=("80/tcp",)), meta("api", open_to=("*",)), meta("db"), {CLUSTER_PORTS: "1/tcp"}]
+    metas = [meta("web", open_ports=("80/tcp",)), meta("api", open_to=("*",)), meta("db"), {CLUSTER_PORTS: "1/tcp"}]
 
     assert closing_ports(metas, [Opening("db.shop", "*"), Opening("web.shop", "blog")]) == ["web.shop:81/tcp"]

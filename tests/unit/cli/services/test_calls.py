@@ -234,7 +234,7 @@ def private(namespace, service, networks=("net",), **access):
 INSTANCES = [
     private("shop", "db"),
     private("shop", "api"),
-    private("shop", "web", networks=("front",), shared_ports=("5432/tcp",)),
+    private("shop", "web", networks=("front",), open_ports=("5432/tcp",)),
     private("shop", "cart", open_to=("blog",)),
     private("staging--shop", "db"),
     {"namespace": "default", "service": "plain", "host": "n1", "meta": {}},
