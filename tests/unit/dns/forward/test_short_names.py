@@ -205,7 +205,7 @@ def test_project_name_is_denied_only_to_its_project(server, name, source, neighb
     assert server.forwarded == []
 
 
-def test_second_name_server_leaves_a_project_name_to_the_first(server):
+def test_project_name_of_another_host_fails_for_a_caller_on_that_host(server):
     server.zone.hosts.put("n2", Host("n2", MEMBER, HostNetwork(project_names=("web",))))
     assert server.ask("web", MEMBER) == "SERVFAIL"
     assert server.ask("web.dns.discovery", MEMBER) == "SERVFAIL"

@@ -79,7 +79,7 @@ def test_new_bridge_ends_a_cached_answer():
     assert worker.addresses(LOCAL) == []
 
 
-def test_second_name_server_prefers_the_callers_host():
+def test_caller_on_another_host_gets_the_instances_of_that_host():
     nearest = Service("default", "web", policy=Policy(prefer=("host",)))
     worker = Worker(nearest, container("a", "h1", "10.0.0.1"), container("b", "h2", "10.0.0.2"))
     assert worker.addresses(H2) == ["10.0.0.2"]

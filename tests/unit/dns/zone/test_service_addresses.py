@@ -118,7 +118,7 @@ def test_only_callers_on_a_balancing_host_get_the_address(installed):
     assert installed.answer(STRANGER) == ["172.17.0.2"]
 
 
-def test_second_name_server_gives_instances_to_a_host_whose_daemon_is_down(installed):
+def test_caller_on_a_host_whose_daemon_is_down_gets_the_instances(installed):
     assert installed.answer(H2) == [ADDRESS]
 
     installed.describe(installed_revision=5, failed_hosts=("h2",))
@@ -204,7 +204,7 @@ def test_lookup_waits_for_an_address_that_came_with_a_full_sync(worker):
     assert worker.run() == [[ADDRESS]]
 
 
-def test_second_name_server_gives_the_callers_host_time_to_install(worker):
+def test_lookup_from_another_host_waits_for_that_host_to_install_the_address(worker):
     worker.zone.put_instance(web("a", "h2", A))
     worker.allocate()
 
