@@ -45,7 +45,8 @@ SEEDS ?= 1..200
 BUILD ?= package
 # Empty means that of this machine.
 ARCHITECTURES ?=
-BENCHMARKS ?= consul http install xds overlay callers mesh dead_time calls saturation slow_disk eureka dns scale agents restore sync
+# Those of the performance page. tests/bench/ has more.
+BENCHMARKS ?= callers calls dead_time overlay consul http dns scale waits
 SOAK_MINUTES ?= 120
 PROCFILE ?= Procfile
 LOG_DIR ?= .run/logs
