@@ -44,6 +44,11 @@ class Result(msgspec.Struct, frozen=True, omit_defaults=True):
     probed_revision: int = -1
     heard_s: float = 0.0
 
+    @property
+    def is_unreported_failure(self) -> bool:
+        """Whether it is a failure that the registry lacks."""
+        return self.source == "pending" and self.status == "critical"
+
     def needs_probe(self, *, in_contact: bool) -> bool:
         """Return whether it is that of an active check which has none yet, or whose stored result differs."""
         is_unclear = self.output == UNPROVEN or (in_contact and self.status != self.stored)
