@@ -156,7 +156,10 @@ def _group_of(hosts: Hosts, host: Host, client: str) -> CallerGroup | None:
     if host is not hosts.own:
         if hosts.through_tunnel(client) is None:
             return UNKNOWN_PROJECT
-        return next((each.group for each in host.network.group_addresses if each.address == client), None)
+        group = next((each.group for each in host.network.group_addresses if each.address == client), None)
+        # The containers that are apart share their source address with those outside the projects.
+        may_be_apart = group == NO_PROJECT and any(each.is_apart for each in host.network.container_services)
+        return UNKNOWN_PROJECT if may_be_apart else group
     callers = host.caller_projects
     if client in callers:
         return callers[client]

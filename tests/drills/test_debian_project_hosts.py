@@ -9,7 +9,7 @@ import shutil
 
 import pytest
 
-from harness.cluster.container_site import TIMEOUT_S
+from harness.cluster.container_site import LEASE_TTL_S, TIMEOUT_S
 from harness.cluster.debian_hosts import DOCKER_28, ENGINES, code_blocks
 from harness.cluster.releases import PREVIOUS
 from harness.containers import projects
@@ -239,12 +239,15 @@ def test_unrelated_projects_of_one_name_never_reach_each_other(hosts):
 
         for host in (n2, n1):
             host.output("systemctl stop discovery")
-            second.compose(n2, "down --timeout 1")
-            second.up(n2, "caller")
-            throughout(check_apart, 3, "no call to the other project")
-            second.up(n2)
-            check_apart()
-            host.output("systemctl start discovery")
+            try:
+                second.compose(n2, "down --timeout 1")
+                second.up(n2, "caller")
+                # A stand-in answers differently once the cluster has noticed the stop.
+                throughout(check_apart, 2 * LEASE_TTL_S, "no call to the other project")
+                second.up(n2)
+                check_apart()
+            finally:
+                host.output("systemctl start discovery")
             wait_until_healthy(host)
             check_apart()
 

@@ -97,8 +97,8 @@ class KernelPlan(msgspec.Struct, frozen=True):
     Args:
         targets: by cluster address.
         closed_bridges: those from which no cluster address can be called.
-        namesakes: each container of a project that is apart, with each service address of the other project of that
-            name. It must not reach even the ports that are open to all, because it takes them for its own.
+        namesakes: each container of a project that is apart, with each address of the other project of that name.
+            It must not reach even the ports that are open to all, because it takes them for its own.
         last_resorts: the service addresses that lead to unready instances, each with the callers that may use it.
         stand_in: the address that gets the queries for this host's name server, or empty.
     """

@@ -93,8 +93,10 @@ class Planner:
         return rules, Balancing(self._slots, valid_until_s, frozenset(dead_peers), self._active_hosts)
 
     def addresses_in(self, namespace: str) -> list[str]:
-        """Return the service addresses of a namespace, as of the last plan."""
-        return [address for name, addresses in self._addresses.items() if name[0] == namespace for address in addresses]
+        """Return the service addresses of a namespace and the addresses of their instances, as of the last plan."""
+        own = [address for name, addresses in self._addresses.items() if name[0] == namespace for address in addresses]
+        instances = [backend.address for address in own for backend in self._services[address].backends()]
+        return list(filter(IPV4.fullmatch, [*own, *instances]))
 
     def _affected_by(self, surroundings: _Surroundings) -> Iterable[str]:
         before = self._surroundings

@@ -43,6 +43,18 @@ def test_malformed_entry_gets_no_slot(port, address):
     assert balancing.slots == {"10.210.255.1": {}}
 
 
+def test_addresses_of_a_namespace_include_those_of_its_instances():
+    backends = (Backend("10.210.2.2", 1, "a"), Backend("10.210.2.3 }", 1, "b"))
+    by_address = {
+        "10.210.255.1": BalancedService("shop", "db", {"80/tcp": backends}),
+        "10.210.255.2": BalancedService("blog", "db", {"80/tcp": (Backend("10.210.2.4", 1, "a"),)}),
+    }
+    planner = Planner()
+    planner.plan(Services(confirmed_s=NOW_S, by_address=by_address), TUNNEL, STATE, {}, [], NOW_S)
+
+    assert planner.addresses_in("shop") == ["10.210.255.1", "10.210.2.2"]
+
+
 def random_service(rng):
     ports = {
         port: tuple(Backend(address, rng.randint(1, 2), "a") for address in rng.sample(BACKENDS, rng.randint(0, 3)))

@@ -320,6 +320,18 @@ def test_stand_in_tells_the_project_from_the_source_in_the_tunnel(overlay):
     assert overlay.ask("api", "10.210.3.0") == "silence"
 
 
+@pytest.mark.parametrize("name", ["db", "db.dns.discovery", "db.shop"])
+def test_stand_in_gives_a_project_that_is_apart_no_name_of_its_namesake(overlay, name):
+    outsider = GroupAddress("10.210.3.1", NO_PROJECT)  # also the source of the containers that are apart
+    apart = ContainerService("shop", "web", is_apart=True)
+    network = replace(PRIVATE, has_overlay=True, container_services=(apart,), group_addresses=(outsider,))
+    overlay.zone.hosts.put("n3", Host("n3", THIRD_HOST, network))
+    put_other(overlay, DB)
+
+    assert overlay.ask(name, outsider.address) == "SERVFAIL"
+    assert overlay.ask("db.default", outsider.address) == DEFAULT_DB
+
+
 def test_name_of_another_environments_project_goes_to_no_upstream(server):
     put_other(server, of_shop("real"), environment="production")
 
