@@ -17,6 +17,11 @@ pytestmark = pytest.mark.quick
 
 DOCS = ROOT / "docs"
 MAKE_COMMAND = r"(?:`|^(?=make \S+ +#))make ([a-z-]+)"  # inline code, or a commented line of a shell block
+CITED_PATH = (
+    r"\b(docs/[\w/-]+\.md"  # a page, also at the end of a longer path or a URL
+    r"|(?<![/.-])(?:(?:docs|deploy|packaging)/[\w@./-]*|[A-Z]+\.md))"
+    r"#?([\w-]*)"
+)
 
 
 def first_cells(text):
@@ -162,10 +167,14 @@ def test_make_targets_in_pages_exist():
     assert {"run", "test"} <= mentioned <= targets
 
 
+def anchor_of(heading):
+    return re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-")
+
+
 @cache
 def anchors(path):
-    headings = re.findall(r"^#+ (.+)$", text_of(path), re.M)
-    return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
+    prose = re.sub(r"^```.*?^```", "", text_of(path), flags=re.M | re.S)  # a comment in a shell block is no heading
+    return set(map(anchor_of, re.findall(r"^#+ (.+)$", prose, re.M)))
 
 
 def exists(path, anchor):
@@ -182,15 +191,98 @@ def test_links_between_pages_resolve():
     assert [(relative(page), link) for page in pages() for link in links(page) if not exists(*link)] == []
 
 
-def test_pages_cited_by_code_and_alerts_exist():
-    files = [*product_files(), *harness_files(), *suite_files(), ROOT / "deploy/prometheus/alerts.yml"]
-    citations = [
-        (relative(path), page, anchor)
-        for path in files
-        if "docs/" in text_of(path)  # many times faster than the pattern
-        for page, anchor in re.findall(r"\bdocs/([\w/-]+\.md)#?([\w-]*)", text_of(path))
+@cache
+def citing_files():
+    """Return the modules, the tests, and every other file that a user or a builder reads, apart from the manual."""
+    folders = ("discovery", "api", "dns", "deploy", "packaging", "docs", ".github", ".ci")
+    others = [*ROOT.iterdir(), *(path for folder in folders for path in (ROOT / folder).rglob("*"))]
+    texts = {path for path in others if path.is_file() and path.suffix not in (".pyc", ".png", ".binpb")}
+    with_made_up_pages = [ROOT / "tests/unit/project" / name for name in ("test_manual.py", "test_suites.py")]
+    return sorted({*texts, *harness_files(), *suite_files()} - {*pages(), *with_made_up_pages})
+
+
+def as_shown(text):
+    """Return a file's text as its reader sees it: with split strings joined, and with constants for pages filled in."""
+    text = re.sub(r"""(["'`])(?: \+)?\n +(?:\+ )?[fr]?\1""", "", text)
+    for name, page in re.findall(r'\n(\w+)(?:: Final)? = "(docs/[^"]+)"', text):
+        text = text.replace(f"{{{name}}}", page)
+    return text.replace("\\-", "-")  # the hyphen of a man page
+
+
+def may_cite(text):
+    """Return false for most texts without a citation. This is many times faster than the patterns."""
+    return "docs/" in text or ".md" in text or "deploy/" in text or "packaging/" in text or "ecision " in text
+
+
+def citations(text):
+    """Yield each path of the checkout that a text cites, with its anchor or an empty string."""
+    if not may_cite(text):
+        return
+    text = as_shown(text)
+    for path, anchor in re.findall(CITED_PATH, "\n".join(filter(may_cite, text.splitlines()))):
+        yield path.rstrip("."), anchor
+    for heading, page in re.findall(r'"([A-Z][^"]+)"\s+in\s+`*(docs/[\w/-]+\.md)', text):
+        yield page, anchor_of(" ".join(heading.split()))
+    for number in re.findall(r"[Dd]ecision (\d{3})\b", text):
+        yield f"docs/decisions/{number}", ""
+
+
+def broken_citations(text, folder=ROOT):
+    """Return the citations that lead nowhere. A path may also start in ``folder``."""
+    decisions = {relative(page.with_name(page.name[:3])) for page in (DOCS / "decisions").glob("[0-9]*.md")}
+    return [
+        f"{path}#{anchor}".rstrip("#")
+        for path, anchor in citations(text)
+        if path not in decisions and not exists(ROOT / path, anchor) and not exists(folder / path, anchor)
     ]
-    assert [(file, page, anchor) for file, page, anchor in citations if not exists(DOCS / page, anchor)] == []
+
+
+def test_pages_cited_by_code_and_alerts_exist():
+    broken = []
+    for path in citing_files():
+        folder = DOCS if path.is_relative_to(ROOT / "tests") else path.parent  # tests name pages without docs/
+        broken += [f"{relative(path)}: {cited}" for cited in broken_citations(text_of(path), folder)]
+    assert not broken, "\n".join(broken)
+
+
+@pytest.mark.parametrize(
+    "file",
+    [
+        "api/ui/layout.js",
+        "compose.yaml",
+        "deploy/helm/discovery/templates/NOTES.txt",
+        "deploy/prometheus/alerts.yml",
+        "discovery/cli/setup/discovery.service",
+        "dns/worker.py",
+        "docs/discovery.1",
+        "docs/examples/haproxy.cfg",
+        "packaging/debian/postinst",
+        "packaging/description.md",
+    ],
+)
+def test_citations_are_checked_in_each_kind_of_file(file):
+    assert ROOT / file in citing_files()
+
+
+@pytest.mark.parametrize(
+    ("text", "broken"),
+    [
+        ("see docs/gone.md.", "docs/gone.md"),
+        ("page: docs/recovery.md#gone", "docs/recovery.md#gone"),
+        ("see /usr/src/docs/gone.md", "docs/gone.md"),
+        ('"see docs/"\n    f"gone.md"', "docs/gone.md"),
+        ('"see docs/recovery.md" +\n  "#gone"', "docs/recovery.md#gone"),
+        ('\n_GUIDE: Final = "docs/recovery.md"\nf"see {_GUIDE}#gone"', "docs/recovery.md#gone"),
+        ('See "Long gone" in ``docs/recovery.md``', "docs/recovery.md#long-gone"),
+        (r"follow docs/long\-gone.md", "docs/long-gone.md"),
+        ("see CONTRIBUTING.md#gone", "CONTRIBUTING.md#gone"),
+        ("bind the role in deploy/kubernetes/gone.yaml there", "deploy/kubernetes/gone.yaml"),
+        ("start from docs/examples/gone/ instead", "docs/examples/gone/"),
+        ("(decision 999)", "docs/decisions/999"),
+    ],
+)
+def test_each_kind_of_broken_citation_is_found(text, broken):
+    assert broken_citations(text) == [broken]
 
 
 def test_every_page_is_in_an_index():
