@@ -109,7 +109,7 @@ def _about_privacy(facts: Facts, private: PrivateContainer) -> Finding:
     message += f"other hosts, and containers outside it, reach {_reached(None, private, openings)}."
     callers = sorted({*private.open_to, *(opening.caller for opening in openings)} - {EVERY})
     if opened := [caller for caller in callers if private.is_open_to(caller, openings)]:
-        message += f" Every port is open to {brief(opened)}."
+        message += f" It lets {brief(opened)} in at every port."
     return Finding("note", "private_project", message)
 
 
@@ -362,10 +362,10 @@ def _judge_private(facts: Facts, caller: _Caller, private: PrivateContainer, rou
     verdicts = [projects.decide(identity, private, port, openings) for port in (_ANY_OTHER_PORT, *ports)]
 
     if verdicts[0] == "member":
-        message = f"{route}: every port is open, because both are in one project and share a network."
+        message = f"{route}: it reaches every port, because both are in one project and share a network."
         return Finding("note", "allowed", message)
     if verdicts[0] == "opened":
-        message = f"{route}: every port is open, because of the label discovery.open_to or `discovery overlay open`."
+        message = f"{route}: it reaches every port, because of the label discovery.open_to or `discovery overlay open`."
         return Finding("note", "allowed", message)
 
     reached = _reached(identity, private, openings)

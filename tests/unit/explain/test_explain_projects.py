@@ -173,7 +173,7 @@ async def test_private_service_gets_one_note_and_no_advice_about_ports(site):
     [note] = [each for each in (await site.explain("web.shop"))["findings"] if each["code"] == "private_project"]
 
     assert "other hosts, and containers outside it, reach only 80/tcp." in note["message"]
-    assert "Every port is open to proxy" in note["message"]
+    assert "It lets proxy in at every port" in note["message"]
     assert "no_cluster_ports" not in codes(await site.explain("worker.shop"))
     assert await site.status() == before
 
