@@ -16,6 +16,7 @@ from discovery.explain import instances
 from discovery.explain.facts import Facts, Finding, Json
 from discovery.text import brief
 from discovery.traffic import container_meta, nat, reach
+from discovery.traffic.container_names import NO_PROJECT, UNKNOWN_PROJECT
 from discovery.traffic.hosts import Host
 from discovery.traffic.projects import CallerGroup
 
@@ -71,7 +72,8 @@ def about_address(facts: Facts, callers: list[Host]) -> Finding | None:
     remedy = "If a server announces it, let it announce its service's name (docs/guides/compose.md#clustered-software)."
     for host in hosts:
         if group := next((each.group for each in host.network.group_addresses if each.address == str(ip)), None):
-            message = f"{ip} is the source address of containers of {group.project} on {host.name}, and takes no calls."
+            owner = "callers" if group in (NO_PROJECT, UNKNOWN_PROJECT) else f"containers of {group.project}"
+            message = f"{ip} is the source address of {owner} on {host.name}, and takes no calls."
             return Finding("error", "uncallable_address", message, remedy)
     owners = [host.name for host in hosts if any(ip in each for each in reach.parse_subnets(host.network.bridges))]
     if not owners:

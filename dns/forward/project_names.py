@@ -82,6 +82,7 @@ def meaning(zone: Zone, labels: Labels, rtype: int, client: str) -> Meaning | No
         return Meaning(short_names.complete(zone, labels)) if denial is None else Meaning(rcode=denial)
 
     may_be_in_project = any(each.is_in_project or each.is_apart for each in host.network.container_services)
+    may_be_in_project |= host is not hosts.own and group is None  # its project may be newer than its daemon's stop
     is_ambiguous = is_name_of_project or (_is_bare(labels) and may_be_in_project)
     is_ambiguous |= bool(labels) and _is_apart(host, labels[-1]) and _is_service_of(zone, labels[-1], labels)
     if host is not hosts.own and (is_ambiguous or text in names.bare):
@@ -156,10 +157,7 @@ def _group_of(hosts: Hosts, host: Host, client: str) -> CallerGroup | None:
     if host is not hosts.own:
         if hosts.through_tunnel(client) is None:
             return UNKNOWN_PROJECT
-        group = next((each.group for each in host.network.group_addresses if each.address == client), None)
-        # The containers that are apart share their source address with those outside the projects.
-        may_be_apart = group == NO_PROJECT and any(each.is_apart for each in host.network.container_services)
-        return UNKNOWN_PROJECT if may_be_apart else group
+        return next((each.group for each in host.network.group_addresses if each.address == client), None)
     callers = host.caller_projects
     if client in callers:
         return callers[client]

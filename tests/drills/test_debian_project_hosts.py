@@ -12,7 +12,7 @@ import pytest
 from harness.cluster.container_site import LEASE_TTL_S, TIMEOUT_S
 from harness.cluster.debian_hosts import DOCKER_28, ENGINES, code_blocks
 from harness.cluster.releases import PREVIOUS
-from harness.containers import projects
+from harness.containers import projects, workloads
 from harness.containers.platform import packaged_hosts, run_setup, set_up, set_up_container_network
 from harness.containers.projects import CALLS, PORT, REFUSED, REPLICAS, answers, cluster_addresses, stand_in
 from harness.containers.workloads import APP, CALLERS, POSTGRES, call, import_images
@@ -207,7 +207,23 @@ def test_cut_off_host_serves_its_projects_after_a_reboot(hosts):
         wait_until_healthy(n1)
 
 
-def test_unrelated_projects_of_one_name_never_reach_each_other(hosts):
+@pytest.fixture
+def outsiders(hosts):
+    """Run a service `redis` in the default namespace on the third host, and an unlabeled container on the second."""
+    _, n2, n3 = hosts
+    workloads.start(n3, "default-redis", f"--env PORTS={PORT} --expose {PORT}", service="redis")
+    workloads.start(n2, "outsider")
+    eventually(lambda: outsider_reaches_the_default_namespace(n2), TIMEOUT_S, "the default namespace")
+    yield
+    n2.shell("docker rm --force outsider")
+    n3.shell("docker stop --time 1 default-redis; docker rm default-redis")
+
+
+def outsider_reaches_the_default_namespace(host):
+    return call(host, "outsider", "redis", port=PORT) == {"default-redis": 1}
+
+
+def test_unrelated_projects_of_one_name_never_reach_each_other(hosts, outsiders):
     n1, n2, _ = hosts
     theirs = {"redis": stand_in(labels={"discovery.port": str(PORT)}), "caller": stand_in()}
     with project("app", theirs, share=False) as first, project("app", theirs, share=False) as second:
@@ -244,6 +260,7 @@ def test_unrelated_projects_of_one_name_never_reach_each_other(hosts):
                 second.up(n2, "caller")
                 # A stand-in answers differently once the cluster has noticed the stop.
                 throughout(check_apart, 2 * LEASE_TTL_S, "no call to the other project")
+                assert outsider_reaches_the_default_namespace(n2)
                 second.up(n2)
                 check_apart()
             finally:

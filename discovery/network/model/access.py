@@ -6,7 +6,8 @@ of these sources in the caller's block:
 - ``.1``: a container outside the projects. A host without private projects uses it for all its calls.
 - ``.255``: the host itself.
 - ``.0``: a container that its host has not identified yet. Its calls to private ports wait, instead of failing.
-- an address from the ledger: a group of a project's containers, or one replica (:mod:`.sources`).
+- an address from the ledger: a group of a project's containers, one replica (:mod:`.sources`), or all the containers
+  whose projects are apart.
 """
 
 from __future__ import annotations

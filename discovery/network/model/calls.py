@@ -16,6 +16,7 @@ from discovery.network.model.plan import KernelPlan, destinations, gateway
 from discovery.network.model.targets import Caller, Target
 from discovery.traffic import balancing, projects, reach
 from discovery.traffic.calls import OTHER_PORTS, CallerName, Reason, Tally
+from discovery.traffic.container_names import UNKNOWN_PROJECT
 from discovery.traffic.projects import EVERY, CallerGroup, Opening, PrivateContainer
 
 ADVICE_REFUSALS_MIN: Final = 10
@@ -60,7 +61,7 @@ class Situation:
         """The caller at each source address."""
         own = self.plan.tunnel.own
         owners = dict.fromkeys((gateway(own), own.address), _Owner(CallerName("host")))
-        groups = {caller.address: group for caller, group in self.callers.items()}
+        groups = {caller.address: group for caller, group in self.callers.items() if group != UNKNOWN_PROJECT}
         for id, inspected in self.containers.items():
             container = inspected.container
             for network in () if container.network_owner else container.networks:

@@ -59,6 +59,7 @@ from discovery.system.sd_notify import Notifier
 from discovery.system.state_file import StateFile
 from discovery.system.tasks import wait_for_event
 from discovery.traffic.container_meta import Unmapped
+from discovery.traffic.container_names import UNKNOWN_PROJECT
 from discovery.traffic.projects import CallerGroup, GroupAddress
 from discovery.traffic.roles import Role, Roles
 
@@ -297,7 +298,8 @@ class Overlay:
         callers: dict[Caller, CallerGroup | None] = {}
         for id, inspected in containers.items():
             for caller, group in callers_of(inspected, bridges):
-                callers[caller] = None if roles[id] == "apart" else group
+                # One that is apart is no member, but a stand-in must not take it for a caller outside the projects.
+                callers[caller] = UNKNOWN_PROJECT if roles[id] == "apart" else group
         raised += await self._assign(targets, filter(None, callers.values()), tunnel.own.block)
         groups = tuple(access.group_addresses(self._ledger, tunnel.own.block))
         addresses = {id: self._ledger.address(tunnel.own.block, id) for id in targets if id in self._ledger.positions}

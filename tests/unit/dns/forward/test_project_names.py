@@ -322,14 +322,26 @@ def test_stand_in_tells_the_project_from_the_source_in_the_tunnel(overlay):
 
 @pytest.mark.parametrize("name", ["db", "db.dns.discovery", "db.shop"])
 def test_stand_in_gives_a_project_that_is_apart_no_name_of_its_namesake(overlay, name):
-    outsider = GroupAddress("10.210.3.1", NO_PROJECT)  # also the source of the containers that are apart
+    outsider = GroupAddress("10.210.3.1", NO_PROJECT)
+    own = GroupAddress("10.210.3.7", UNKNOWN_PROJECT)
     apart = ContainerService("shop", "web", is_apart=True)
-    network = replace(PRIVATE, has_overlay=True, container_services=(apart,), group_addresses=(outsider,))
+    network = replace(PRIVATE, has_overlay=True, container_services=(apart,), group_addresses=(outsider, own))
     overlay.zone.hosts.put("n3", Host("n3", THIRD_HOST, network))
     put_other(overlay, DB)
 
-    assert overlay.ask(name, outsider.address) == "SERVFAIL"
-    assert overlay.ask("db.default", outsider.address) == DEFAULT_DB
+    assert overlay.ask(name, own.address) == "SERVFAIL"
+    assert overlay.ask("db.default", own.address) == DEFAULT_DB
+    assert overlay.ask("db", outsider.address) == DEFAULT_DB
+
+
+def test_stand_in_gives_no_bare_name_to_the_first_project_of_a_host_whose_daemon_is_stopped(overlay):
+    outsider = GroupAddress("10.210.3.1", NO_PROJECT)
+    overlay.zone.hosts.put(
+        "n3", Host("n3", THIRD_HOST, replace(PRIVATE, has_overlay=True, group_addresses=(outsider,)))
+    )
+
+    assert overlay.ask("db", "10.210.3.7") == "SERVFAIL"
+    assert overlay.ask("db", outsider.address) == DEFAULT_DB
 
 
 def test_name_of_another_environments_project_goes_to_no_upstream(server):
