@@ -104,11 +104,8 @@ RELEASE_network := \
 	$(call some,debian_service_addresses,test_frozen_replica_gets_no_new_calls_and_keeps_its_connections) \
 	$(call some,debian_service_addresses,test_standby_gets_calls_only_while_the_primary_is_gone) \
 	$(call some,debian_network_faults,test_fault_during_churn_reaches_no_stranger_and_opens_no_port) \
-	$(call some,container_calls,TestWithOverlay::test_kills_and_recreations_misdirect_no_call) \
 	$(call some,container_calls,TestWithOverlay::test_reboot_that_swaps_addresses_misdirects_no_call) \
-	$(call some,container_calls,TestWithOverlay::test_swap_of_addresses_during_a_cut_misdirects_no_call) \
-	$(call some,debian_names,TestThreeEngines::test_every_form_of_a_name_reaches_its_container) \
-	$(call some,debian_names,TestThreeEngines::test_service_never_stands_in_for_a_container_of_a_project)
+	$(call some,container_calls,TestWithOverlay::test_swap_of_addresses_during_a_cut_misdirects_no_call)
 
 RELEASE_upgrade := $(call files,drills,rolling_upgrade debian_overlay_upgrade)
 

@@ -324,6 +324,7 @@ def test_answers_follow_a_network_that_is_connected_and_disconnected(hosts, numb
     engine.connect("two", web)
     wait_until_reached(callers["two"], service, web.address("two"))
     wait_until_reached(callers["one"], service, web.address("one"))
+    assert len(instance()["addresses"]) == 2
 
     engine.disconnect("one", web)
     wait_until_everywhere(hosts, f"{service}.default", [web.address("two")])

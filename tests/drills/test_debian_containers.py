@@ -72,25 +72,6 @@ def test_container_on_the_edge_resolves_a_container_on_a_node(site: Site) -> Non
     assert resolve(OUTSIDE_NAME) == OUTSIDE_ADDRESS
 
 
-def test_container_on_two_networks_is_resolved_on_each(site: Site) -> None:
-    host, engine = site.edge, site.engine
-    options = "--disable-dns" if engine == "podman" else ""  # Podman's own DNS forwards queries from the host
-    for network, subnet in (("front", "10.77.1.0/24"), ("back", "10.77.2.0/24")):
-        host.output(f"{engine} network create {options} --subnet {subnet} {network}")
-    site.containers["web"] = host
-    host.output(f"{engine} run --detach --name web --label discovery.service=web --network front {BUSYBOX} httpd -f")
-    eventually(lambda: site.instances("web"), TIMEOUT_S, "the registration")
-    host.output(f"{engine} network connect back web")
-
-    def resolve(network: str) -> str:
-        query = "nslookup -type=a web.default.svc.cluster.local"
-        return host.shell(f"{engine} run --rm --network {network} {BUSYBOX} {query}").stdout.partition("Name:")[2]
-
-    eventually(lambda: len(site.instance("web")["addresses"]) == 2, TIMEOUT_S, "both addresses")
-    eventually(lambda: re.findall(r"10\.77\.\d", resolve("front")) == ["10.77.1"], 20, "the address on front")
-    eventually(lambda: re.findall(r"10\.77\.\d", resolve("back")) == ["10.77.2"], 20, "the address on back")
-
-
 def test_killed_container_leaves_every_host_within_a_second(site: Site) -> None:
     for host in site.hosts:
         site.start(host, service := f"killed-{host.name}")
@@ -121,8 +102,10 @@ def test_restart_of_the_tracker_loses_no_container(site: Site) -> None:
 def test_live_upgrade_loses_no_container(site: Site) -> None:
     with no_container_lost(site):
         for host in site.node, site.edge:
+            pid = host.show("MainPID")
             host.output("discovery upgrade --data-dir /var/lib/discovery")
             site.wait_for_heartbeat(f"on-{host.name}")
+            assert host.show("MainPID") == pid
 
 
 def test_rotations_lose_no_container(site: Site) -> None:
@@ -173,17 +156,6 @@ def test_only_restarted_containers_return_after_a_boot(site: Site, role: str, ho
     for each in site.hosts:
         assert lookup(each, "restarted") == addresses
         assert lookup(each, "once") == []
-
-
-@pytest.mark.parametrize("role", ["node", "edge"])
-def test_failed_reload_is_a_problem_until_one_succeeds(site: Site, role: str) -> None:
-    host = getattr(site, role)
-    host.output("echo 'bogus = = 1' >>/etc/discovery/discovery.toml")
-    assert host.shell("systemctl reload discovery").returncode == 1
-    site.wait_for_problem(rf".*{host.name} .*reload")
-
-    host.output("sed -i /^bogus/d /etc/discovery/discovery.toml; systemctl reload discovery")
-    site.wait_until_healthy()
 
 
 def test_printed_join_commands_have_the_options_of_the_cluster(site: Site) -> None:

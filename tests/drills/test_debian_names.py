@@ -125,7 +125,19 @@ class TestThreeEngines:
         for caller in (None, *CALLERS):
             for name in ("web-n1", "web-n1.default", "web-n1.default.svc.cluster.local", "cart.shop"):
                 assert call(host, caller, name, port=PORT, count=CALLS) == {"web-n1-0": CALLS}, (caller, name)
-            assert call(host, caller, "missing.shop") == {NO_ADDRESS: 1}, caller
+            for name in ("missing.shop", "missing.example.com"):
+                assert call(host, caller, name) == {NO_ADDRESS: 1}, (caller, name)
+        assert call(host, None, OUTSIDE_NAME, protocol="lookup") == {OUTSIDE_ADDRESS: 1}
+
+    def test_container_of_podman_that_joins_a_network_and_leaves_its_first_one_resolves(self, cluster: Cluster) -> None:
+        host = cluster.hosts["n2"]
+        host.output("podman network create first; podman network create later")
+        start(host, "connected", "--network first")
+        try:
+            host.output("podman network connect later connected; podman network disconnect first connected")
+            assert call(host, "connected", "web-n2", port=PORT) == {"web-n2-0": 1}
+        finally:
+            host.output("podman rm --force --time 0 connected; podman network rm first later")
 
     def test_unknown_single_label_fails_and_leaves_outside_names_working(self, host: Host) -> None:
         for image in MUSL, GLIBC:
@@ -355,26 +367,6 @@ def test_routed_subnets_of_docker_28_as_the_manual_says(tmp_path: Path) -> None:
 
         server.output("iptables -I DOCKER-USER -d 10.77.9.0/24 -j ACCEPT")
         assert call(client, None, "10.77.9.2", port=81) == {"plain": 1}
-
-
-def test_host_resolves_names_with_the_printed_commands(tmp_path: Path) -> None:
-    with debian_hosts(tmp_path, ["n1"], [PODMAN]) as (host,):
-        host.install()
-        import_images(host)
-        follow_instructions(host, host.output("discovery init --systemd --containers"))
-        start_service(host, "web", [host])
-        start(host, "caller")
-
-        for caller in None, "caller":
-            for name in "web", "web.default", "web.default.svc.cluster.local":
-                assert call(host, caller, name, port=PORT) == {"web-0": 1}, (caller, name)
-            assert call(host, caller, OUTSIDE_NAME, protocol="lookup") == {OUTSIDE_ADDRESS: 1}
-            assert call(host, caller, "missing.example.com") == {NO_ADDRESS: 1}
-
-        host.output("podman network create first; podman network create later")
-        start(host, "connected", "--network first")
-        host.output("podman network connect later connected; podman network disconnect first connected")
-        assert call(host, "connected", "web", port=PORT) == {"web-0": 1}
 
 
 def wait_for_advice(host: Host, expected: dict[str, str]) -> None:

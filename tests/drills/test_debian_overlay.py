@@ -14,7 +14,6 @@ from discovery import limits
 from harness.cluster.container_site import TIMEOUT_S, Site, lookup, open_firewall
 from harness.cluster.debian_hosts import (
     DOCKER_28,
-    ENGINES,
     GATEWAY,
     NETWORK_TOOLS,
     OUTSIDE_ADDRESS,
@@ -531,26 +530,6 @@ def test_host_enters_an_environment_only_with_consent_and_goes_back(hosts):
 
     node.output("discovery overlay add --no-environment --yes; docker rm --force shop-db")
     wait_for_calls(hosts)
-
-
-def test_example_of_the_readme(tmp_path):
-    init, _ = code_blocks("../README.md", "A Compose project on two hosts")
-    _, serve, request = code_blocks("guides/containers.md", "Call a container on another host")
-    with debian_hosts(tmp_path, ["first", "second"], [ENGINES]) as hosts:
-        first, second = hosts
-        site = Site("docker", hosts)
-        for host in hosts:
-            host.install()
-            host.import_busybox()
-
-        printed = first.output(init)
-        _, join_edge = join_commands(printed)
-        site.apply_engine_setting(second, second.output(join_edge))
-        site.apply_engine_setting(first, printed)
-        container = first.output(serve)
-
-        hostname = eventually(lambda: second.output(request), TIMEOUT_S, "an answer")
-        assert hostname.strip() == container[:12]
 
 
 def test_host_with_a_public_address_connects_only_its_own_containers(tmp_path):

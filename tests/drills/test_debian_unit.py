@@ -6,7 +6,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from harness.cluster.debian_hosts import Host, boot_all, debian_hosts, set_up_cluster
+from harness.cluster.container_site import Site
+from harness.cluster.debian_hosts import OUTSIDE_ADDRESS, OUTSIDE_NAME, Host, boot_all, debian_hosts, set_up_cluster
 from harness.waiting import eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
@@ -42,10 +43,14 @@ def installed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Host]]:
 @pytest.fixture
 def hosts(installed: list[Host]) -> Iterator[list[Host]]:
     """Return the hosts once all serve the instance, and afterwards boot those that are off."""
-    eventually(lambda: installed[0].output("discovery status"), TIMEOUT_S, "a healthy cluster")
-    eventually(lambda: all(WEB_ADDRESS in host.output(LOOKUP) for host in installed), TIMEOUT_S, "the instance")
+    wait_until_healthy(installed)
     yield installed
     boot_all([host for host in installed if not host.running])
+
+
+def wait_until_healthy(hosts: list[Host]) -> None:
+    eventually(lambda: hosts[0].output("discovery status"), TIMEOUT_S, "a healthy cluster")
+    eventually(lambda: all(WEB_ADDRESS in host.output(LOOKUP) for host in hosts), TIMEOUT_S, "the instance")
 
 
 def boot_alone(host: Host, hosts: list[Host]) -> None:
@@ -59,6 +64,11 @@ def boot_alone(host: Host, hosts: list[Host]) -> None:
 def warnings(host: Host) -> str:
     """Return the messages of the unit that have at least the priority ``warning``."""
     return host.output("journalctl -u discovery -p warning --boot --output cat")
+
+
+def test_installed_unit_is_valid(hosts: list[Host]) -> None:
+    for host in hosts:
+        assert host.output("systemd-analyze verify discovery.service 2>&1") == ""
 
 
 def test_node_without_a_quorum_finishes_its_boot_and_serves_dns(hosts: list[Host]) -> None:
@@ -90,14 +100,16 @@ def test_reload_fails_for_an_invalid_file_and_the_journal_has_the_error(hosts: l
     host.output("systemctl reload discovery")
     host.output(f"echo 'bogus = = 1' >>{CONFIG}")
     try:
-        assert host.shell("systemctl reload discovery").returncode != 0
+        assert host.shell("systemctl reload discovery").returncode == 1
         eventually(lambda: "SIGHUP: reload failed" in warnings(host), TIMEOUT_S, "the daemon's error")
         assert f"error:  {CONFIG}" in warnings(host)
         assert " INFO " not in warnings(host)
         assert WEB_ADDRESS in host.output(LOOKUP)
+        Site("", hosts).wait_for_problem(rf".*{host.name} .*reload")
     finally:
         host.output(f"sed -i /bogus/d {CONFIG}")
     host.output("systemctl reload discovery")
+    wait_until_healthy(hosts)
     assert host.show("MainPID") == pid
 
 
@@ -121,3 +133,23 @@ def test_sighup_to_all_processes_of_the_unit_ends_none(hosts: list[Host]) -> Non
         eventually(lambda: host.log().count("SIGHUP: no option changed") > reloads, TIMEOUT_S, "the reload")  # noqa: B023
         # A node also checks its certificates now, in a process of its own.
         eventually(lambda: host.output(processes) == before, TIMEOUT_S, "the same processes as before")  # noqa: B023
+
+
+def test_hosts_return_from_a_restart_and_a_crash(hosts: list[Host]) -> None:
+    for host in hosts[1], hosts[3]:
+        host.output("systemctl restart discovery")
+        wait_until_healthy(hosts)
+    hosts[2].crash()
+    hosts[2].boot()
+    wait_until_healthy(hosts)
+
+
+def test_hosts_return_from_reboots_after_rotations(hosts: list[Host]) -> None:
+    old_ca = hosts[0].output("cat /etc/discovery/ca.pem")
+    hosts[0].output("discovery certs rotate")
+    hosts[0].output("discovery secret rotate")
+    for host in hosts:
+        host.reboot()
+        wait_until_healthy(hosts)
+        assert old_ca not in host.output("cat /etc/discovery/ca.pem")
+        assert host.resolve(OUTSIDE_NAME) == [OUTSIDE_ADDRESS]

@@ -14,7 +14,7 @@ import pytest
 
 from discovery import feature_levels
 from harness.cluster.container_site import TIMEOUT_S, Site, no_container_lost
-from harness.cluster.debian_hosts import ENGINES, PODMAN, Host, code_blocks, debian_hosts, set_up_cluster
+from harness.cluster.debian_hosts import ENGINES, PODMAN, Host, code_blocks, debian_hosts
 from harness.cluster.releases import PREVIOUS
 from harness.cluster.setup_hosts import join_commands
 from harness.containers.workloads import GLIBC, MUSL, call, import_images, start, steady_calls
@@ -23,8 +23,8 @@ from harness.waiting import eventually
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 
 LOOKUPS_MIN = 1000
-# Docker runs with its defaults: it lacks the setting for name servers, and has the same subnet on every host.
-EXPECTED_ADVICE = ("do not use its name server", "lacks the name server setting", "the address is withheld there")
+# Docker has the same subnet on every host, and the previous release has given it a second name server.
+EXPECTED_ADVICE = ("the address is withheld there", "second name server", "without the container network")
 
 
 def upgrade(host: Host) -> None:
@@ -34,30 +34,25 @@ def upgrade(host: Host) -> None:
     eventually(lambda: host.output(status), TIMEOUT_S, f"a healthy cluster after the upgrade of {host.name}")
 
 
-def test_cluster_with_containers_upgrades_without_a_failed_lookup(tmp_path: Path) -> None:
-    with debian_hosts(tmp_path, ["n1", "n2", "n3", "worker"], [ENGINES]) as hosts:
-        site = Site("docker", hosts)
+def upgrade_and_lose_no_container(site: Site, hosts: list[Host]) -> None:
+    """Upgrade all hosts, and check that those of the site keep their containers and go on tracking them."""
+    for host in site.hosts:
+        host.import_busybox()
+    with no_container_lost(site) as lookups:
+        hosts[0].output("discovery snapshot save last.snapshot")
         for host in hosts:
-            host.install(PREVIOUS)
-            host.import_busybox()
-        set_up_cluster(hosts[:3], hosts[3:], "--containers")
-        site.wait_until_healthy()
+            upgrade(host)
+    assert lookups["right"] > LOOKUPS_MIN
 
-        with no_container_lost(site) as lookups:
-            hosts[0].output("discovery snapshot save last.snapshot")
-            for host in hosts:
-                upgrade(host)
-        assert lookups["right"] > LOOKUPS_MIN
-
-        status = json.loads(hosts[0].output("discovery status --json"))
-        assert status["healthy"]
-        for finding in status["findings"]:
-            assert any(advice in finding["what"] for advice in EXPECTED_ADVICE), finding
-        assert status["level"] == feature_levels.LEVEL
-        for host in site.node, site.edge:
-            site.start(host, f"later-{host.name}")
-            host.output(f"docker kill on-{host.name}")
-            site.wait_for(f"on-{host.name}", [])
+    status = json.loads(hosts[0].output("discovery status --json"))
+    assert status["healthy"]
+    for finding in status["findings"]:
+        assert any(advice in finding["what"] for advice in EXPECTED_ADVICE), finding
+    assert status["level"] == feature_levels.LEVEL
+    for host in site.node, site.edge:
+        site.start(host, f"later-{host.name}")
+        host.output(f"docker kill on-{host.name}")
+        site.wait_for(f"on-{host.name}", [])
 
 
 def set_up_with_containers(hosts: list[Host]) -> None:
@@ -103,7 +98,7 @@ def test_no_call_fails_while_a_cluster_upgrades_and_turns_the_overlay_on(tmp_pat
     layers = {"n1": [ENGINES], "n2": [ENGINES], "n3": [PODMAN], "worker": [ENGINES]}
     with debian_hosts(tmp_path, list(layers), layers) as hosts:
         n1, n2, n3, worker = hosts
-        site = Site("docker", hosts)
+        site = Site("docker", [n1, n2, worker])
         set_up_with_containers(hosts)
         for host in hosts:
             start_providers(host)
@@ -111,7 +106,7 @@ def test_no_call_fails_while_a_cluster_upgrades_and_turns_the_overlay_on(tmp_pat
         wait_for_call(worker, "routed")
         site.wait_until_healthy()
 
-        # These work without the overlay. No container declares port 81.
+        # These work without the overlay. No container exposes port 81.
         calls = [
             (n1, "plain-n1", {"port": 81, "image": GLIBC}),
             (n1, "published-worker", {"port": 8080, "image": MUSL}),
@@ -128,9 +123,7 @@ def test_no_call_fails_while_a_cluster_upgrades_and_turns_the_overlay_on(tmp_pat
         with contextlib.ExitStack() as callers:
             for host, service, settings in calls:
                 results[service] = callers.enter_context(steady_calls(host, service, **settings))
-            n1.output("discovery snapshot save last.snapshot")
-            for host in hosts:
-                upgrade(host)
+            upgrade_and_lose_no_container(site, hosts)
             for host in hosts:
                 host.output("discovery overlay add")
                 eventually(functools.partial(host.output, "discovery status"), TIMEOUT_S, "a healthy cluster")

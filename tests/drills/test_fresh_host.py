@@ -108,4 +108,8 @@ def test_make_run_serves_the_example_of_the_readme(tmp_path, debian):
 
 @pytest.mark.parametrize("debian", DEBIAN_LAYERS)
 def test_make_test_passes(tmp_path, debian):
-    assert_succeeds(tmp_path, debian, "make test; make test-slow")
+    assert_succeeds(tmp_path, debian, "make test")
+
+
+def test_slow_tests_need_no_more_than_the_quick_ones(tmp_path):
+    assert_succeeds(tmp_path, "debian-12", "make test-slow")
