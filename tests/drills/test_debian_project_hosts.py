@@ -209,18 +209,15 @@ def test_cut_off_host_serves_its_projects_after_a_reboot(hosts):
 
 @pytest.fixture
 def outsiders(hosts):
-    """Run a service `redis` in the default namespace on the third host, and an unlabeled container on the second."""
+    """Run `redis` and `billing` in the default namespace on the third host, and an unlabeled caller on the second."""
     _, n2, n3 = hosts
-    workloads.start(n3, "default-redis", f"--env PORTS={PORT} --expose {PORT}", service="redis")
+    for service in ("redis", "billing"):
+        workloads.start(n3, f"default-{service}", f"--env PORTS={PORT} --expose {PORT}", service=service)
     workloads.start(n2, "outsider")
-    eventually(lambda: outsider_reaches_the_default_namespace(n2), TIMEOUT_S, "the default namespace")
+    eventually(lambda: call(n2, "outsider", "redis", port=PORT) == {"default-redis": 1}, TIMEOUT_S, "redis.default")
     yield
     n2.shell("docker rm --force outsider")
-    n3.shell("docker stop --time 1 default-redis; docker rm default-redis")
-
-
-def outsider_reaches_the_default_namespace(host):
-    return call(host, "outsider", "redis", port=PORT) == {"default-redis": 1}
+    n3.shell("docker stop --time 1 default-redis default-billing; docker rm default-redis default-billing")
 
 
 def test_unrelated_projects_of_one_name_never_reach_each_other(hosts, outsiders):
@@ -260,7 +257,7 @@ def test_unrelated_projects_of_one_name_never_reach_each_other(hosts, outsiders)
                 second.up(n2, "caller")
                 # A stand-in answers differently once the cluster has noticed the stop.
                 throughout(check_apart, 2 * LEASE_TTL_S, "no call to the other project")
-                assert outsider_reaches_the_default_namespace(n2)
+                assert call(n2, "outsider", "billing", port=PORT) == {"default-billing": 1}
                 second.up(n2)
                 check_apart()
             finally:
