@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import fcntl
 import json
+import lzma
 import subprocess
 import tempfile
 from collections.abc import Iterable, Iterator
@@ -73,7 +74,8 @@ class Site:
 
     def unpack(self) -> Any:
         """Unpack the archive with the current time on its files, and return its ``expected.json``."""
-        subprocess.run(["tar", "--touch", "--no-same-owner", "-xf", self.archive], cwd=self.folder, check=True)  # noqa: S603, S607
+        archive = lzma.decompress(Path(self.archive).read_bytes())  # a minimal Debian has no xz
+        subprocess.run(["tar", "--touch", "--no-same-owner", "-xf", "-"], input=archive, cwd=self.folder, check=True)  # noqa: S607
         expected = json.loads((self.folder / "expected.json").read_bytes())
         self.token = expected["tokens"]["admin"]
         return expected
