@@ -144,16 +144,20 @@ test-setup: packages clients programs $(STAMP).compiled
 test-system: test-setup
 	@$(PYTEST) -q -m "system and not long" -n $(SYSTEM_WORKERS) $(BY_FILE) $(or $(T),$(ORDERED_FILES) $(CPU_BOUND_SYSTEM))
 
+BUILD_PACKAGE = make dist ARCHITECTURES='$(ARCHITECTURES)'
+# The long parts name every file, also those without a long test.
+LONG_OPTIONS := --may-be-empty
 test-long: SUITE := LONG
 test-release: SUITE := RELEASE
 # A test that lacks root or a program fails, because a skip would be recorded as a pass.
 test-long test-release: export TESTS_FORBID_SKIPS := 1
 test-long test-release: export TESTS_FULL := 1
-test-long test-release: $(STAMP) packages clients programs slow-programs layers wheels dist
+test-long test-release: $(STAMP) packages clients programs slow-programs layers wheels
 ifdef T
+	$(BUILD_PACKAGE)
 	$(PYTEST) -m long -s $(T)
 else
-	@$(BIN)/python -m harness.dev.parts $(RESULTS)/$@.jsonl --run $(or $(PARTS),$($(SUITE)_PARTS)) $(foreach part,$($(SUITE)_PARTS), \
+	@$(BIN)/python -m harness.dev.parts $(RESULTS)/$@.jsonl --build "$(BUILD_PACKAGE)" $($(SUITE)_OPTIONS) --run $(or $(PARTS),$($(SUITE)_PARTS)) $(foreach part,$($(SUITE)_PARTS), \
 		--part $(part) '$(or $($(SUITE)_COMMAND_$(part)),$(PYTEST) -q -m long -s)' '$($(SUITE)_$(part))')
 endif
 
@@ -164,7 +168,6 @@ test-long: $(LONG_NEEDS)
 # Only the tests of arm64 pay for the second architecture.
 ifneq ($(and $(filter test-long,$(MAKECMDGOALS)),$(filter arm64-tools,$(LONG_NEEDS))),)
 ARCHITECTURES := amd64 arm64
-dist: | arm64-tools
 endif
 
 check: lint types test

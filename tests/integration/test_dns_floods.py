@@ -125,7 +125,7 @@ def _many_files() -> Iterator[None]:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     needed = CONNECTIONS + 500
     if hard != resource.RLIM_INFINITY and hard < needed:
-        pytest.skip(f"only {hard} open files are allowed")
+        pytest.skip(f"needs {needed} open files, but only {hard} are allowed")
     if soft < needed:
         resource.setrlimit(resource.RLIMIT_NOFILE, (needed, hard))
     yield

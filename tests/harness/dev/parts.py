@@ -29,7 +29,7 @@ UNTESTED: Final = (
 # These belong to the key of a step instead, so that the repair of one drill keeps the results of the others.
 IN_KEYS: Final = ("tests/suites.mk", "tests/drills/test_")
 VARIABLES: Final = ("FLEET_", "TESTS_", "CONSUL_PROGRAMS_", "PYTEST_ADDOPTS")
-NO_TESTS: Final = 5  # pytest's exit code. The parts also name files that have no long test.
+NO_TESTS: Final = 5  # pytest's exit code
 _HEADING_OR_BLOCK: Final = re.compile(r"^(#+ [^\n]*)$|^( *```.*?^ *```)$", re.M | re.S)
 
 
@@ -142,7 +142,9 @@ class Record:
         return "\n".join(lines)
 
 
-def run(steps: Sequence[Step], record: Record, current_source: Callable[[], str]) -> bool:
+def run(
+    steps: Sequence[Step], record: Record, current_source: Callable[[], str], *, may_be_empty: bool = False
+) -> bool:
     """Run the steps that have not passed on the record's source, and return whether all have now."""
     for step in steps:
         if record.has_passed(step):
@@ -154,7 +156,7 @@ def run(steps: Sequence[Step], record: Record, current_source: Callable[[], str]
         if current_source() != record.source:
             print(f"The source changed while {step.path} ran, so its result does not count. Run make again.")
             break
-        record.add(step, code in (0, NO_TESTS), time.monotonic() - started_s)
+        record.add(step, code == 0 or (may_be_empty and code == NO_TESTS), time.monotonic() - started_s)
     return all(map(record.has_passed, steps))
 
 
@@ -173,13 +175,18 @@ def main() -> None:
     parser.add_argument("record", type=Path)
     parser.add_argument("--part", nargs=3, action="append", required=True, metavar=("NAME", "COMMAND", "TESTS"))
     parser.add_argument("--run", nargs="*", default=[], metavar="NAME")
+    parser.add_argument("--build", required=True, metavar="COMMAND", help="builds the package that the tests install")
+    parser.add_argument("--may-be-empty", action="store_true", help="pass a file of which no test is selected")
     options = parser.parse_args()
     parts = {name: steps_of(ROOT, command, tests) for name, command, tests in options.part}
     if unknown := [name for name in options.run if name not in parts]:
         sys.exit(f"error: there is no part {unknown[0]}; PARTS can name: {' '.join(parts)}")
     record = Record(options.record, _current_source(), _git("describe", "--always", "--dirty", "--exclude=*"))
+    # The record has its source first, so that an edit during the build cannot pass with the older package.
+    subprocess.check_call(shlex.split(options.build))  # noqa: S603
+    steps = [step for name in options.run for step in parts[name]]
     try:
-        passed = run([step for name in options.run for step in parts[name]], record, _current_source)
+        passed = run(steps, record, _current_source, may_be_empty=options.may_be_empty)
     finally:
         print(f"\n{record.summary(parts)}")
     sys.exit(not passed)

@@ -97,7 +97,7 @@ def test_each_file_is_in_one_long_part():
 
 
 def test_release_gate_names_only_long_tests():
-    """The gate would take a selection without any for a pass."""
+    """The gate would fail for any other, but only after it has run for an hour."""
     selected = selected_by_parts("test-release")
     tests = collected("long", set(selected))
     assert [each for each in selected if not any(test.startswith(each) for test in tests)] == []
@@ -105,7 +105,7 @@ def test_release_gate_names_only_long_tests():
 
 def test_long_targets_set_up_only_what_their_files_need():
     assert "install-packages arm64" not in recipe_of("test-long", "PARTS=network")
-    assert "--architectures amd64 arm64" in recipe_of("test-long", "PARTS=packages")
+    assert "dist ARCHITECTURES='amd64 arm64'" in recipe_of("test-long", "PARTS=packages")
     assert "install-packages lintian" in recipe_of("test-long", "T=tests/drills/test_packages.py::TestPolicyRcD")
 
 
@@ -184,6 +184,11 @@ def test_change_discards_only_the_results_that_it_can_affect(checkout: Checkout,
 
     results = parts.Record(checkout.results, "", "").results
     assert [result.path for result in results[2:]] == [f"tests/drills/test_{part}.py" for part in again]
+
+
+def test_file_without_a_selected_test_is_no_pass(checkout: Checkout):
+    checkout.write_drill(checkout.FIRST, f"exit {parts.NO_TESTS}")
+    assert checkout.run("first") == (False, [checkout.FIRST])
 
 
 def test_other_seeds_run_again(checkout: Checkout):
