@@ -344,18 +344,18 @@ def test_full_block_is_a_condition_and_leaves_the_container_registered(hosts):
     node, edge = hosts
     file = "/var/lib/discovery/overlay/ledger.json"
 
-    def restart_with(slots):
+    def restart_with(positions):
         node.output("systemctl stop discovery-overlay")
-        node.write(file, json.dumps({"slots": slots}))
+        node.write(file, json.dumps({"slots": positions}))
         node.output("systemctl start discovery-overlay")
 
-    slots = json.loads(node.output(f"cat {file}"))["slots"]
-    restart_with(slots | {f"stopped-{slot}": slot for slot in range(253) if slot not in slots.values()})
+    positions = json.loads(node.output(f"cat {file}"))["slots"]
+    restart_with(positions | {f"stopped-{each}": each for each in range(253) if each not in positions.values()})
     start(node, "late", service="late")
     wait_for_problem(hosts, "n1 has no cluster address for 1 of its containers")
     wait_for_answer(node, "late", "late")
 
-    restart_with(slots)
+    restart_with(positions)
     wait_for_answer(edge, "late", "late")
 
 
