@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+import asyncio
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from typing import Final
 
 from discovery.api.request.context import Call
@@ -13,7 +14,8 @@ from discovery.registry.projects import Projects
 from discovery.reserved_keys.agents import HEARTBEAT_S
 from discovery.text import brief
 
-SILENT_MS_MAX: Final = 1500 * HEARTBEAT_S  # half a heartbeat late. Its lease would last three times as long
+SILENT_S_MAX: Final = 1.5 * HEARTBEAT_S  # half a heartbeat late. Its lease would last three times as long
+POLL_S: Final = 0.2  # an edge reports to only one node, and the others have to ask that
 
 
 async def check_change(call: Call, spec: Service, if_revision: int | None) -> None:
@@ -24,7 +26,11 @@ async def check_change(call: Call, spec: Service, if_revision: int | None) -> No
     before = store.active_hosts.get((spec.namespace, spec.name))
     record = store.service(spec.namespace, spec.name)
     is_outdated = if_revision not in (None, record.mod_revision if record else 0)  # `apply` reports that
-    if is_outdated or spec.active_host in (before, REPLICATED):
+    if is_outdated or spec.active_host == before:
+        return
+    if spec.active_host == REPLICATED:
+        if before is not None:
+            _keep_standby_inactive(call, spec)
         return
 
     name = f"{spec.name}.{spec.namespace}"
@@ -60,15 +66,48 @@ async def check_change(call: Call, spec: Service, if_revision: int | None) -> No
         )
 
 
+def _keep_standby_inactive(call: Call, spec: Service) -> None:
+    """Raise Conflict if a service that fails over by promotion would become replicated. Its copies' data differs."""
+    specs = [each.spec for each in call.store.instances(spec.namespace, spec.name).values()]
+    is_on_several_hosts = len({each.agent.lower() for each in specs}) > 1
+    has_standby = any(each.priority > 0 for each in specs)  # a promoted one keeps its priority
+    if is_on_several_hosts and has_standby and not call.flag("force"):
+        raise Conflict(
+            f"{spec.name}.{spec.namespace} has a standby, and as replicas all its copies could get calls, which "
+            "splits a database's writes. To fail over, use `discovery service promote`; otherwise add --force"
+        )
+
+
 async def _unreachable(call: Call, hosts: Collection[str]) -> list[str]:
     """Return the agents that may not hear of a change at once. A host without an agent has nothing to hear."""
     agents = call.app.agents
-    lags = await call.registry.agents.lags() if isinstance(call.registry, NodeRegistry) else {}
-    silent = []
-    for host in sorted(filter(agents.hosts.named, hosts)):
-        lag = lags.get(host, Lag())
-        is_late = (lag.contact_ms or 0) > SILENT_MS_MAX
-        has_no_rules = any(each.name == "overlay" and each.kind == "problem" for each in lag.conditions)
-        if is_late or has_no_rules or host in call.store.suspect_hosts or not agents.is_alive(host):
-            silent.append(host)
-    return silent
+    with_agent = sorted(filter(agents.hosts.named, hosts))
+    lost = [host for host in with_agent if host in call.store.suspect_hosts or not agents.is_alive(host)]
+    if lost or not isinstance(call.registry, NodeRegistry):
+        return lost
+    return await silent_hosts(with_agent, call.registry.agents.lags)
+
+
+async def silent_hosts(hosts: list[str], read_lags: Callable[[], Awaitable[Mapping[str, Lag]]]) -> list[str]:
+    """Wait for a contact of each host, and return those without one. A node answers at once, an edge at a heartbeat.
+
+    An earlier contact does not count, because a failover often follows the loss of a host within seconds.
+    """
+    clock = asyncio.get_running_loop().time
+    started_s = clock()
+    while hosts:
+        waited_s = clock() - started_s
+        lags = await read_lags()
+        hosts = [host for host in hosts if not _has_followed(lags.get(host, Lag()), waited_s)]
+        if not hosts or waited_s > SILENT_S_MAX:
+            break
+        await asyncio.sleep(POLL_S)
+    return hosts
+
+
+def _has_followed(lag: Lag, within_s: float) -> bool:
+    """Return whether a host has been in contact within this time, and could then change its rules."""
+    if lag.revisions is None or lag.contact_ms is None:
+        return False
+    has_no_rules = any(each.name == "overlay" and each.kind == "problem" for each in lag.conditions)
+    return lag.contact_ms <= 1000 * within_s and not has_no_rules

@@ -85,7 +85,8 @@ def _view(call: Call, namespace: str, name: str, record: ServiceRecord | None) -
 async def put(call: Call) -> web.StreamResponse:
     """Replace the settings of a service. An absent allow_from, max_addresses, service_address or active_host is kept.
 
-    Omitting any other stored setting needs if_revision. Taking the calls from an unreachable host needs force.
+    Omitting any other stored setting needs if_revision. Taking the calls from an unreachable host needs force,
+    as does replicating a service that has a standby.
     """
     namespace, name = call.service_in_path()
     command = requests.service(namespace, name, call.body)

@@ -34,9 +34,10 @@ def ways_out(namespace: str, service: str, host: str, *, has_active_copy: bool) 
     if not has_active_copy:
         return f"start it on the active host or, if the copy on {host} has the data and takes writes, run {promote}"
     return (
-        f"if it was started by mistake, run `docker compose rm --stop --force {service}` in its directory on {host}; "
-        f"to give it the calls, run {promote}; "
-        f"if every copy should get calls, run `discovery service set {name} --replicated`"
+        "if it is a former primary or was started by mistake, "
+        f"run `docker compose rm --stop --force {service}` in its directory on {host}; "
+        f"if it has the current data and should get the calls, run {promote}; "
+        f"if the service keeps no data and every copy should get calls, run `discovery service set {name} --replicated`"
     )
 
 

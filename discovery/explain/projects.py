@@ -305,10 +305,13 @@ def _about_neighbor(facts: Facts, caller: _Caller) -> Finding | None:
         return Finding("warning", "bare_name", message, f"If it runs, `discovery status` says why. {remedy}")
     names = brief(f"{each['meta'].get('container.name', each['id'])} ({each['status']})" for each in neighbors)
     if any(each.get("inactive") for each in neighbors):
-        ways = copies.ways_out(target.namespace, target.service, host.name, has_active_copy=instances.has_active(facts))
-        return Finding(
-            "error", "inactive", f"{start}, with an inactive copy, which refuses the caller.", f"Remedy: {ways}."
-        )
+        has_active = instances.has_active(facts)
+        if not (has_active and all(each["priority"] for each in neighbors)):
+            ways = copies.ways_out(target.namespace, target.service, host.name, has_active_copy=has_active)
+            remedy = f"Remedy: {ways}."
+        elif facts.is_bare_in_project:  # a standby is meant to stay
+            remedy = f"Call {target.service}.{group.project}, which leads to the active host."
+        return Finding("error", "inactive", f"{start}, with an inactive copy, which refuses the caller.", remedy)
     message = f"{start}: the caller gets {names}, whatever its status. That server sees the caller's bridge address."
     return Finding("note", "local_container", message, remedy)
 
@@ -407,7 +410,7 @@ def _opening_remedy(private: PrivateContainer, identity: CallerGroup | None) -> 
     caller = EVERY if identity is None else identity.project
     command = shlex.join(["discovery", "overlay", "open", f"{private.service}.{private.group.project}", "--to", caller])
     return (
-        "To open one port to all callers, name it in the label discovery.port. "
-        f"To open every port to {'all' if caller == EVERY else caller}, add the label discovery.open_to={caller}, "
-        f"or run: {command}"
+        "The label discovery.port would open one port to every caller. "
+        f"To let {'all' if caller == EVERY else 'only ' + caller} in at every port, "
+        f"add the label discovery.open_to={caller}, or run: {command}"
     )

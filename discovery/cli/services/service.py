@@ -190,7 +190,11 @@ def show(name: str, namespace: str, consistency: str | None, as_json: bool, clie
     metavar="SETTING",
     help="Return a setting, such as dns-ttl, or all to the default (repeatable)",
 )
-@click.option("--force", is_flag=True, help="Set the callers of a service that does not exist yet")
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Set the callers of a service that does not exist yet, or replicate one that has a standby",
+)
 @options.if_revision
 @options.visible
 @options.client
@@ -225,7 +229,9 @@ def set_(
         changes["allow_from"] = _parse_callers(values["allow_from"], target.namespace)
     changes |= {kept.name: kept.default for kept in service_settings.KEPT_IF_OMITTED if kept.name in removed}
     may_create = force or "allow_from" not in changes  # after a typo, the real service would keep its callers
-    before, view = _update(client, target, changes, removed, if_revision, visible, may_create=may_create)
+    before, view = _update(
+        client, target, changes, removed, if_revision, visible, may_create=may_create, force=force and replicated
+    )
     if changes.get("service_address"):
         view = _await_address(client, target, view)
     _print(view, as_json)

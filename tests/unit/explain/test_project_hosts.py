@@ -195,6 +195,27 @@ async def test_promotion_away_from_an_unreachable_host_needs_force(two_databases
     assert served(two_databases) == ["h2"]
 
 
+@pytest.mark.parametrize("standby", [1, 2], ids=["promoted", "waiting"])
+async def test_service_with_a_standby_becomes_replicated_only_with_force(two_databases, standby):
+    await two_databases.add([with_services(standby, "db")], copy("db", standby, priority=1))
+    replicate = ("service", "set", "db.shop", "--replicated")
+
+    assert "has a standby" in (await two_databases.text(*replicate, code=1)).stderr
+    assert served(two_databases) == ["h1"]
+
+    await two_databases.text(*replicate, "--force")
+    assert served(two_databases) == ["h1", "h2"]
+
+
+async def test_caller_beside_a_standby_is_told_to_qualify_the_name(two_databases):
+    await two_databases.add([with_services(2, "db", "web")], copy("db", 2, priority=1))
+
+    explanation = await two_databases.explain("db", "--from", "web.shop", code=1)
+
+    [finding] = [each for each in explanation["findings"] if each["code"] == "inactive"]
+    assert finding["remedy"] == "Call db.shop, which leads to the active host."
+
+
 async def test_explain_says_which_container_a_bare_name_gets(two_databases):
     refused = await two_databases.explain("db", "--from", "web.shop", code=1)
     await two_databases.text("service", "promote", "db.shop", "--host", "h2")
