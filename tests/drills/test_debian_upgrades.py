@@ -24,7 +24,12 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 
 LOOKUPS_MIN = 1000
 # Docker has the same subnet on every host, and the previous release has given it a second name server.
-EXPECTED_ADVICE = ("the address is withheld there", "second name server", "without the container network")
+EXPECTED_ADVICE = (
+    "the address is withheld there",
+    "probably cannot reach",
+    "second name server",
+    "without the container network",
+)
 
 
 def upgrade(host: Host) -> None:
