@@ -73,15 +73,16 @@ class Host:
 
     def has_no_condition(self) -> bool:
         status = json.loads(self.machine.shell("discovery status --json").stdout or "{}")
-        return status.get("node") == self.machine.name and not _without_dns_advice(status["conditions"])
+        return status.get("node") == self.machine.name and not _without_expected_advice(status["conditions"])
 
     def findings(self) -> Any:
-        return _without_dns_advice(json.loads(self.machine.shell("discovery status --json").stdout)["findings"])
+        return _without_expected_advice(json.loads(self.machine.shell("discovery status --json").stdout)["findings"])
 
 
-def _without_dns_advice(findings: Any) -> Any:
-    """Omit the advice that these engines earn by running without the printed setting."""
-    return [each for each in findings if "do not use its name server" not in each["what"]]
+def _without_expected_advice(findings: Any) -> Any:
+    """Omit the advice that these hosts earn by running without the printed setting and the container network."""
+    expected = ("do not use its name server", "registers containers without the container network")
+    return [each for each in findings if not any(text in each["what"] for text in expected)]
 
 
 @contextlib.contextmanager
