@@ -2,11 +2,12 @@
 
 Each simulated edge has three services with checks, sends real heartbeats and holds a feed connection
 (:mod:`harness.bench.agent_load`). The last row measures what a real edge adds to a renewal.
+A delay counts from when a write was due, for every pair of a write and an edge. For the return, all edges fall silent
+until they have failed, and then come back at once.
 Run by ``make bench``; it takes about four minutes.
 
     bench_agents.py                              print the tables
     bench_agents.py changes tls                  measure only these rows
-    bench_agents.py --page docs/performance.md   also put the headline rows on that page
     BENCH_EDGES=50 bench_agents.py               use another number of edges
 """
 
@@ -37,7 +38,7 @@ from harness.bench.agent_fleet import (
 from harness.bench.agent_load import SERVICES_PER_EDGE
 from harness.bench.cpu import CpuUsage
 from harness.bench.report import Range, Report
-from harness.bench.runner import Options, parse_options, publishing
+from harness.bench.runner import Options, parse_options, reporting
 from harness.cluster.edges import running_edge
 from harness.cluster.installations import Deployment, Host
 from harness.cluster.nodes import Cluster, Node, running_cluster
@@ -58,10 +59,6 @@ RENEWED, RENEWAL_RATIO_MAX = 400, 3
 DEFAULT_TTL_MS = 15_000  # a longer pass would let such instances expire
 RENEWAL_TABLE = "Time per renewal, with TLS and tokens"
 RENEWAL_COLUMNS = (f"One client renews {RENEWED} instances in turn", "At a node", "At an edge", "Edge / node")
-
-
-def headline(report: Report, measurement: str, result: str) -> None:
-    report.headline({f"With {EDGES:,} edges": measurement, "Result": result})
 
 
 def usage(cluster: Cluster) -> tuple[Range, Range]:
@@ -94,7 +91,6 @@ def measure_idle(cluster: Cluster, fleet: Fleet, report: Report) -> None:
     after = cluster.leader().request("GET", "/api/v1/settings").headers["x-registry-revision"]
     assert (after, fleet.process.poll()) == (revision, None), "an edge failed during the measurement"
     report.row(TABLE, f"{EDGES:,}", str(leader), str(follower), f"{listing_ms(cluster):.0f} ms")
-    headline(report, "CPU of the leader while they are idle", f"{leader.median:.1f} % of a core")
     report.check_goal(f"leader with {EDGES:,} idle edges, % of a core", leader, LEADER_PERCENT_MAX)
 
 
@@ -105,8 +101,6 @@ def report_changes(cluster: Cluster, fleet: Fleet, edge: Node, report: Report, t
     times = (f"{ms:,.0f} ms" for ms in (result.p50_ms, result.p99_ms, result.max_ms, result.own_write_ms))
     cpu = " / ".join(f"{percent:.0f}" for percent in (result.leader, result.follower, result.generator))
     report.row(CHANGES_TABLE, f"{EDGES:,}", transport, *times, cpu, str(result.elections), str(result.evictions))
-    delay = f"{result.p50_ms:,.0f} ms (p99: {result.p99_ms:,.0f} ms)"
-    headline(report, f"Delay at {CHANGES_PER_S} changes/s, {transport}", delay)
     case = f"{EDGES:,} edges under changes, {transport}"
     report.check_goal(f"p99 of the delay, {case}", Range.of([result.p99_ms]), DELAY_MS_MAX, " ms")
     report.check_goal(f"elections and false evictions, {case}", Range.of([result.elections + result.evictions]), 0)
@@ -127,7 +121,6 @@ def measure_return(cluster: Cluster, fleet: Fleet, report: Report) -> None:
     elections = term(cluster) - first_term
     counts = (f"{EDGES:,}", f"{EDGES * SERVICES_PER_EDGE:,}")
     report.row(RETURN_TABLE, *counts, f"{return_s:.1f} s", *map(str, (elections, len(evicted), failed_again)))
-    headline(report, "All services ready after a simultaneous return", f"{return_s:.1f} s")
     report.check_goal(f"elections when {EDGES:,} edges return", Range.of([elections]), 0)
     report.check_goal(f"false evictions when {EDGES:,} edges return", Range.of([len(evicted) + failed_again]), 0)
 
@@ -197,7 +190,6 @@ def measure_renewals(site: Deployment, api: str, report: Report) -> None:
     ratio = Range.of_ratios(edge_ms, node_ms)
     cells = (api, f"{median(node_ms):.1f} ms", f"{median(edge_ms):.1f} ms", str(ratio))
     report.row(RENEWAL_TABLE, *cells)
-    report.headline(dict(zip(RENEWAL_COLUMNS, cells, strict=True)))
     report.check_goal(f"{api} renewals in turn, edge / node", ratio, RENEWAL_RATIO_MAX)
     slowest_pass = Range.of([max(edge_ms) * RENEWED])
     report.check_goal(f"{api} renewals in turn, slowest pass at the edge", slowest_pass, DEFAULT_TTL_MS, " ms")
@@ -230,7 +222,7 @@ def main() -> None:
     columns = ("edges", "services", "all ready after", "elections", "instances evicted", "edges failed again")
     report.table(RETURN_TABLE, *columns)
     report.table(RENEWAL_TABLE, *RENEWAL_COLUMNS)
-    with publishing("agents", report, options.page), tempfile.TemporaryDirectory() as folder, fleet_network():
+    with reporting(report), tempfile.TemporaryDirectory() as folder, fleet_network():
         if any(map(options.selects, PLAIN_ROWS)):
             measure_plain(Path(folder, "plain"), options, report)
         if options.selects("tls"):

@@ -1,10 +1,11 @@
 """Count the calls that ordinary callers fail with and without a service address, on hosts that boot.
 
-``make bench`` runs it. It needs root, and takes about seven minutes. docs/performance.md describes the method.
+``make bench`` runs it. It needs root, and takes about seven minutes. docs/internals/benchmarks.md describes
+the method.
 
     bench_callers.py                              print the table
     bench_callers.py Kill Power                   run only the events with these prefixes
-    bench_callers.py --page docs/performance.md   also put the table on that page
+    bench_callers.py --page docs/performance.md   also put the totals on that page
 """
 
 from __future__ import annotations
@@ -35,7 +36,8 @@ def tabulate(results: dict[str, list[Side]], report: Report) -> None:
     report.table(TABLE, *columns)
     for cells in rows:
         report.row(TABLE, *cells)
-        report.headline(dict(zip(columns, cells, strict=True)))
+    for event, (balanced, direct) in results.items():
+        report.headline({"Event": event, "With": f"{failed_calls(balanced):,}", "Without": f"{failed_calls(direct):,}"})
 
     with_address = sum(failed_calls(side) for side, _ in results.values())
     without_address = sum(failed_calls(side) for _, side in results.values())
@@ -45,7 +47,7 @@ def tabulate(results: dict[str, list[Side]], report: Report) -> None:
 
 
 def main() -> None:
-    options = parse_options("The benchmark of ordinary callers.", EVENTS)
+    options = parse_options("The benchmark of ordinary callers.", EVENTS, publishes=True)
     report = Report()
     results = {}
     with (

@@ -30,7 +30,7 @@ from harness.bench import eureka_calls, steady_calls
 from harness.bench.consul_agents import CONSUL_DNS_PORT, consul_agents
 from harness.bench.consul_run import DRAIN_S, TTL_S
 from harness.bench.report import Range, Report
-from harness.bench.runner import Options, parse_options, program_version, progress, publishing
+from harness.bench.runner import Options, parse_options, program_version, progress, publishing, reporting
 from harness.bench.steady_calls import CONSUL_URL, WAYS, Outcome
 from harness.cluster.mesh import TIMEOUT_S, Mesh, descendants, mesh_cluster
 from harness.cluster.processes import children
@@ -40,6 +40,7 @@ from harness.cluster.setup_hosts import Machine
 ROUNDS = 3  # each provider is the victim once
 DNS_GOALS = {"Frozen": 1 / 3, "Lost host": 1 / 2}  # the failed calls of our DNS caller, as a share of Consul's
 GOAL_ROUNDS = 5  # for those events
+HEADLINES = [way for way in WAYS if not way.startswith(("httpx", "aiohttp"))]  # the adapters share their logic
 DNS_TTL_S = Dns().service_ttl  # which Consul gets too
 FAULT_MAX_S = TTL_S + 10
 SETTLE_S = 2 * steady_calls.TIMEOUT_S  # for the calls that hang at the end of an event
@@ -269,30 +270,27 @@ def compare_with_consul(options: Options) -> None:
                 each = ", ".join(map(str, failed)), ", ".join(f"{seconds:.1f}" for seconds in last_s)
                 report.row(event, way, f"{sum(calls):,}", *each)
                 cells[way][event] = summary([damages[way] for damages in rounds])
-        for row in cells.values():
-            report.headline(row)
+        for way in HEADLINES:
+            report.headline(cells[way])
 
 
-def compare_with_eureka(options: Options) -> None:
+def compare_with_eureka() -> None:
     report = Report([eureka_calls.server_version()])
-    with publishing("spring", report, options.page), tempfile.TemporaryDirectory() as folder:
+    with reporting(report), tempfile.TemporaryDirectory() as folder:
         outcomes = eureka_calls.measure(Path(folder))
         report.table("Spring", "registry", "event", "calls", "failed", "seconds until the last one")
-        for registry, label in ((eureka_calls.OURS, "Spring"), (eureka_calls.THEIRS, f"{report.programs[0]}: Spring")):
-            row = {"Caller": f"{label} `@LoadBalanced`"}
+        for registry in (eureka_calls.OURS, eureka_calls.THEIRS):
             for event in eureka_calls.EVENTS:
                 damage = damage_to(outcomes[registry, event], 0.0)
                 report.row("Spring", registry, event, f"{damage.calls:,}", str(damage.failed), f"{damage.last_s:.1f}")
-                row[event] = summary([damage])
-            report.headline(row)
 
 
 def main() -> None:
-    options = parse_options("The benchmark of failed calls.", [*EVENTS, "Eureka"])
+    options = parse_options("The benchmark of failed calls.", [*EVENTS, "Eureka"], publishes=True)
     if any(map(options.selects, EVENTS)):
         compare_with_consul(options)
     if options.selects("Eureka"):
-        compare_with_eureka(options)
+        compare_with_eureka()
 
 
 if __name__ == "__main__":

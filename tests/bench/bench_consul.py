@@ -9,7 +9,6 @@ Both receive the same requests. docs/internals/benchmarks.md describes the metho
 
 from __future__ import annotations
 
-import asyncio
 import itertools
 import json
 import select
@@ -41,14 +40,13 @@ from harness.bench.consul_clusters import (
 from harness.bench.cpu import pss_mib
 from harness.bench.dns_load import on_cpu_s
 from harness.bench.http_clusters import PER_SERVICE, Members, Request, running_discovery
-from harness.bench.report import COMPARISON_COLUMNS, EN_DASH, Range, Report
+from harness.bench.report import Range, Report
 from harness.bench.runner import parse_options, program_version, progress, publishing
 from harness.bench.throughput import ROUNDS, measure_throughput
 from harness.cluster.edges import running_edge
 from harness.cluster.nodes import Node, running_node
 from harness.cluster.releases import PREVIOUS, previous_release
 from harness.consul import server as consul_server
-from harness.fakes.container_engine import FakeEngine
 from harness.waiting import eventually
 
 KNOWN = 200  # instances used for health lists and TTL updates
@@ -62,20 +60,11 @@ SETTLE_S = 0.02  # time for a blocking query to start waiting
 ACCOUNTING_S = 0.002  # the kernel adds up the CPU time of a thread when it goes to sleep
 IDLE_S = 10
 
-AGENTS = "Memory of a host's agent (PSS of all its processes)"
 RATES = "Maximum throughput, at the leader unless stated"
 OTHER = "Latency and memory"
 LARGE = f"CPU time of one change and the next health list, in a service of {MANY:,} instances"
 STATES = f"CPU time of a read after one of {CHECKED:,} checks has changed"
-HEADLINES = (  # published even if discovery is better
-    "health list, 64 clients",
-    "stale health list at a follower, 64 clients",
-    "TTL check update, 64 clients",
-    "KV put, 64 clients",
-    "catalog registration, 1 client",
-    "catalog registration, 64 clients",
-    "blocking query wake-up",
-)
+HEADLINES = ("health list, 64 clients", "catalog registration, 64 clients")  # published even if discovery is better
 
 Registration = Callable[[str, int], Request]
 Lookup = Callable[[int, str, int], bool]
@@ -90,7 +79,7 @@ class Bench:
         self.numbers = itertools.count(1)
         report.table(RATES, "request", "server", "rate", "CPU per request, 3 members", "p50", "p99")
         report.table(OTHER, "measurement", "discovery", "Consul")
-        self._memory("memory of one member, empty")
+        report.row(OTHER, "memory, empty", *(f"{mib:.0f} MiB" for mib in self._memory_mib()))  # etcd needs less
         for cluster in self.all:
             fill(cluster, agent_registration, "known", KNOWN)
 
@@ -122,8 +111,11 @@ class Bench:
         self.report.row(OTHER, name, *figures)
         self._publish(name, figures, Range.of_ratios(theirs, ours), goal)
 
+    def _memory_mib(self) -> list[float]:
+        return [max(map(pss_mib, cluster.pids())) for cluster in self.all]
+
     def _memory(self, name: str) -> None:
-        ours, theirs = (max(map(pss_mib, cluster.pids())) for cluster in self.all)
+        ours, theirs = self._memory_mib()
         figures = f"{ours:.0f} MiB", f"{theirs:.0f} MiB"
         self.report.row(OTHER, name, *figures)
         self._publish(name, figures, Range.of([theirs / ours]), None)
@@ -161,7 +153,7 @@ class Bench:
         """List all services, each time after a new service was registered."""
         for cluster in self.all:
             fill(cluster, catalog_registration, "many", MANY)
-        self._memory(f"memory of one member, {MANY:,} instances")
+        self._memory(f"memory, {MANY:,} instances")
         self._latency(f"catalog/services, {MANY:,} instances", lambda cluster: list_s(cluster, self.numbers), 1.0)
 
     def _writes(self, title: str, write: Registration, stored: Lookup, clients: int, goal: float | None) -> None:
@@ -344,17 +336,17 @@ def health_states(report: Report) -> None:
             rounds = [[state_read_s(server, state) for server in (node, edge, consul)] for _ in range(ROUNDS + 1)]
             at_node, at_edge, theirs = zip(*rounds[1:], strict=True)
             for place, ours in (("a node", at_node), ("an edge", at_edge)):
-                name = f"CPU time of health/state/{state} at {place}, {CHECKED:,} checks"
+                name = f"CPU time of health/state/{state}"
                 figures = [f"{1000 * statistics.median(values):.2f} ms" for values in (ours, theirs)]
                 advantage = Range.of_ratios(theirs, ours)
                 report.row(STATES, f"health/state/{state} at {place}", *figures)
-                report.compare(name, "Consul", figures, advantage, headline=True)
+                report.compare(name, "Consul", figures, advantage)  # the page gets the worse of the two places
                 if state == "any":
-                    report.check_goal(f"{name}, advantage", advantage, 1.0, at_least=True)
+                    report.check_goal(f"{name} at {place}, advantage", advantage, 1.0, at_least=True)
 
 
 def idle_agents(report: Report) -> None:
-    """Compare the memory of an idle edge with that of a Consul client agent, and add an edge that tracks containers."""
+    """Compare the memory of an idle edge with that of a Consul client agent."""
     with tempfile.TemporaryDirectory() as name, ExitStack() as stack:
         folder = Path(name)
         node = stack.enter_context(running_node(folder))
@@ -362,38 +354,13 @@ def idle_agents(report: Report) -> None:
         server = stack.enter_context(consul_server.running_consul(folder))
         client = stack.enter_context(consul_server.running_consul(folder, "client", servers=0, join=[server]))
         time.sleep(IDLE_S)
-        beside = pss_mib(edge.supervisor), pss_mib(client.supervisor)
+        # On its own host, an agent shares no pages with a server.
         node.kill()
         server.kill()
-        alone = pss_mib(edge.supervisor), pss_mib(client.supervisor)
-    report.table(AGENTS, "measurement", "edge", "Consul client agent")
-    for place, (ours, theirs) in (("beside a server", beside), ("alone on its host", alone)):
-        title = f"idle agent without container tracking, {place}"
-        figures = f"{ours:.0f} MiB", f"{theirs:.0f} MiB"
-        report.row(AGENTS, title, *figures)
-        report.compare(f"memory, {title}", "Consul", figures, Range.of([theirs / ours]))
-
-    title = "idle agent with container tracking, alone on its host"
-    tracking = f"{asyncio.run(tracking_edge_mib()):.0f} MiB"
-    report.row(AGENTS, title, tracking, "has no tracker")
-    cells = f"memory, {title}", tracking, "Consul has no tracker", EN_DASH
-    report.headline(dict(zip(COMPARISON_COLUMNS, cells, strict=True)))
-
-
-async def tracking_edge_mib() -> float:
-    """Return the memory of an idle edge whose tracker follows a simulated engine without containers."""
-
-    def measure(folder: Path, engine: FakeEngine) -> float:
-        options = ["--containers-engine", engine.url]
-        with running_node(folder) as node, running_edge(folder, [node.url], workers=0, options=options) as edge:
-            eventually(lambda: engine.listeners, 60, "the tracker")
-            time.sleep(IDLE_S)
-            node.kill()
-            return pss_mib(edge.supervisor)
-
-    with tempfile.TemporaryDirectory() as name:
-        async with FakeEngine(Path(name) / "engine") as engine:
-            return await asyncio.to_thread(measure, Path(name), engine)
+        ours, theirs = pss_mib(edge.supervisor), pss_mib(client.supervisor)
+    title = "memory of an idle edge without containers"
+    figures = f"{ours:.0f} MiB", f"{theirs:.0f} MiB"
+    report.compare(title, "Consul", figures, Range.of([theirs / ours]))
 
 
 ROWS: dict[str, Callable[[Bench], None]] = {
@@ -407,7 +374,7 @@ ROWS: dict[str, Callable[[Bench], None]] = {
 
 
 def main() -> None:
-    options = parse_options("The Consul API benchmark.", [*ROWS, "large", "state", "edge"])
+    options = parse_options("The Consul API benchmark.", [*ROWS, "large", "state", "edge"], publishes=True)
     report = Report([program_version(CONSUL, "version"), program_version("wrk", "-v")])
     with publishing("consul", report, options.page):
         if rows := [row for title, row in ROWS.items() if options.selects(title)]:

@@ -356,7 +356,9 @@ def summary(seconds: list[float]) -> str:
 
 def main() -> None:
     events = [*SIGNALS, EDGE_LOST, LEADER_LOST]
-    options = parse_options("The benchmark of the time in DNS after a failure.", [event.name for event in events])
+    options = parse_options(
+        "The benchmark of the time in DNS after a failure.", [event.name for event in events], publishes=True
+    )
     trials: dict[Event, list[Trial]] = {event: [] for event in events if options.selects(event.name)}
     report = Report([program_version(require_client("consul"), "version")])
     with (
@@ -375,11 +377,9 @@ def main() -> None:
                 "Event": event.name,
                 "discovery": summary([trial[OURS] for trial in results]),
                 report.programs[0].capitalize(): summary([trial[THEIRS] for trial in results]),
-                "discovery relies on": event.ours,
-                "Consul relies on": event.theirs,
             }
-            report.table("Dead time", *cells)
-            report.row("Dead time", *cells.values())
+            report.table("Dead time", *cells, "discovery relies on", "Consul relies on")
+            report.row("Dead time", *cells.values(), event.ours, event.theirs)
             report.headline(cells)
             if event.goal_s:
                 slowest = Range.of([max(trial[OURS] for trial in results)])

@@ -240,7 +240,7 @@ class Bench:
         if title in COMPARED and not dropped:
             for peer in self.peers:
                 name = f"{WORKER}: {COMPARED[title]}"
-                self._compare_cpu(name, peer.name, ours, results[peer.name], headline=title == "A")
+                self._compare_cpu(name, peer.name, ours, results[peer.name])
         for peer, goal in goals.items():
             if peer in results:
                 self.report.check_goal(
@@ -268,8 +268,8 @@ class Bench:
         for peer, theirs in results.items():
             self._compare_cpu(f"{WORKER}: {LONE_A}", peer, ours, theirs, headline=True)
 
-    def _compare_cpu(self, name: str, peer: str, ours: Result, theirs: Result, *, headline: bool) -> None:
-        figures = f"{ours.median_us:.1f} us", f"{theirs.median_us:.1f} us"
+    def _compare_cpu(self, name: str, peer: str, ours: Result, theirs: Result, *, headline: bool = False) -> None:
+        figures = f"{ours.median_us:.1f} µs", f"{theirs.median_us:.1f} µs"
         self.report.compare(name, peer, figures, theirs.relative_to(ours), headline=headline)
 
     def _row(self, label: str, ours: Result, results: dict[str, Result]) -> None:
@@ -306,7 +306,7 @@ class Bench:
         if label == SERVER_COOKIE:  # the resolvers ignore the cookie, so they do another job
             return
         for name, result in others.items():
-            self._compare_cpu(f"{WORKER}: {label}, batched", name, ours, result, headline=label == CONTAINER_MIX)
+            self._compare_cpu(f"{WORKER}: {label}, batched", name, ours, result)
 
     def forwarded_and_cookies(self, title: str) -> None:
         """Compare cached forwarded names and cookies with a plain cache hit, and with the resolvers."""
@@ -379,7 +379,7 @@ class Bench:
         for peer in (dns_coredns.UNCACHED, dns_coredns.CACHED):
             # A ratio would measure the cache's TTL, or else this script's polling and etcd's JSON gateway.
             figures = f"{delay_ms[dns_coredns.OURS]:,.1f} ms", f"{delay_ms[peer]:,.1f} ms"
-            self.report.compare(f"{NODE}: delay of a change", peer, figures, None)
+            self.report.compare(f"{NODE}: delay of a change", peer, figures, None, headline=True)
         self._compare_costs(f"{NODE}: memory, 5,000 instances", memory_mib, "{:.0f} MiB")
         with ExitStack() as stack:
             servers = [stack.enter_context(self._registry(name)).server for name in dns_coredns.REGISTRIES]
@@ -416,7 +416,7 @@ class Bench:
             cells = f"{result.median_us:.1f} us", f"{statistics.median(result.rates[1:]):,.0f}/s"
             self.report.row(REGISTRY_CPU, label, name, *cells, NONE if name == dns_coredns.OURS else str(ratio))
             if name != dns_coredns.OURS:
-                self._compare_cpu(f"{NODE}: {label}", name, results[dns_coredns.OURS], result, headline=load == "A")
+                self._compare_cpu(f"{NODE}: {label}", name, results[dns_coredns.OURS], result, headline=flow == LONE)
 
     def _compare_costs(self, name: str, costs: dict[str, float], form: str) -> None:
         """Compare our cost with that of each other server. ``form`` formats a cost."""
@@ -496,7 +496,7 @@ class Bench:
         cases = [Case(contender.name, contender.server.port) for contender in self.all]
         rounds_us = self._latencies(f"{title}, {rate / 1000:.0f}k/s", cases, self.loads["mixed"], rate)
         p99_us = {case.name: statistics.median(us) for case, us in zip(cases, rounds_us, strict=True)}
-        self._compare_costs(f"{WORKER}: p99 latency at half load", p99_us, "{:,.0f} us")
+        self._compare_costs(f"{WORKER}: p99 latency at half load", p99_us, "{:,.0f} µs")
 
     def tcp(self, title: str) -> None:
         """Compare UDP latency with and without many idle and slow TCP connections."""
@@ -639,7 +639,7 @@ ROWS: dict[str, Callable[[Bench, str], None]] = {
 
 
 def main() -> None:
-    options = parse_options("The DNS benchmark.", ROWS)
+    options = parse_options("The DNS benchmark.", ROWS, publishes=True)
     os.sched_setaffinity(0, {GENERATOR_CPU})
     report = Report([peer.version() for peer in (*REFERENCE_SERVERS, *RESOLVERS)] + dns_coredns.versions())
     with (

@@ -5,7 +5,6 @@ fetches a delta every 30 seconds, and one instance changes every second.
 For the first three minutes a delta has every instance.
 
     bench_eureka.py                              print the table
-    bench_eureka.py --page docs/performance.md   also put the headline rows on that page
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ import aiohttp
 from discovery.api.eureka.listing import DELTA_S
 from harness.bench.cpu import node_cpu_s
 from harness.bench.report import Range, Report
-from harness.bench.runner import parse_options, publishing
+from harness.bench.runner import parse_options, reporting
 from harness.cluster.nodes import Cluster, Node, running_cluster
 
 CLIENTS, INSTANCES, APPLICATIONS = 1_000, 10_000, 500
@@ -114,17 +113,16 @@ async def measure(cluster: Cluster, report: Report) -> None:
             own = Range.of([used[0] - idle[0] for used in rounds])
             total = Range.of([sum(used) - sum(idle) for used in rounds])
             report.row(TABLE, phase, str(own), str(total), f"{load.slowest_s * 1000:.0f} ms")
-            cells = {"Their node": f"{own.median:.1f}%", "All three nodes": f"{total.median:.1f}%"}
-            report.headline({f"Share of a core for {CLIENTS:,} Eureka clients": phase, **cells})
             report.check_goal(f"CPU of the node of {CLIENTS:,} Eureka clients, {phase}", own, CPU_PERCENT_MAX, "%")
 
 
 def main() -> None:
-    options, report = parse_options("The Eureka benchmark.", ()), Report()
+    parse_options("The Eureka benchmark.", ())
+    report = Report()
     report.table(TABLE, "time", "% of a core, their node", "all three nodes", "slowest heartbeat")
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     with (
-        publishing("eureka", report, options.page),
+        reporting(report),
         tempfile.TemporaryDirectory() as folder,
         running_cluster(Path(folder), options=("--http-anonymous", "read")) as cluster,
     ):

@@ -167,7 +167,7 @@ class Bench:
         empty_mib = [cluster.memory_mib() for cluster in self.all]
         for cluster, mib in zip(self.all, empty_mib, strict=True):
             report.row(MEMORY, "empty", cluster.name, f"{mib:.0f}")
-        self._compare_costs("memory of one member, empty", *empty_mib, "{:.0f} MiB")
+        self._compare_costs("memory, empty", *empty_mib, "{:.0f} MiB")
         for cluster in self.all:
             fill(cluster, range(KNOWN))
 
@@ -187,20 +187,20 @@ class Bench:
             self.report.row(RATES, title, *cells)
             progress(title, " ".join(cells))
 
-    def _compare(self, name: str, results: Sequence[Throughput], goal: float = 0, *, headline: bool = True) -> None:
+    def _compare(self, name: str, results: Sequence[Throughput], goal: float = 0, *, headline: bool = False) -> None:
         """Compare the rate and the CPU time of one job. ``goal`` is the lowest acceptable ratio of the rates."""
         ours, etcd = results
         speed, cost = ours.relative_to(etcd)
         self._rows(name, ours, etcd)
         self.report.compare(name, "etcd", (ours.rate(), etcd.rate()), speed, headline=headline)
-        self.report.compare(f"{name}, CPU time", "etcd", (ours.cpu(), etcd.cpu()), cost.inverse(), headline=headline)
+        self.report.compare(f"{name}, CPU time", "etcd", (ours.cpu(), etcd.cpu()), cost.inverse())
         if goal:
             self.report.check_goal(f"{name}: speed relative to etcd", speed, goal, at_least=True)
 
     def registrations(self) -> None:
         """Register the first instances of new clusters. For each, etcd grants a lease and puts a key."""
         results = measure_first_registrations([running_discovery, running_etcd])
-        self._compare(f"registration, {CLIENTS} clients", results, REGISTER_MIN)
+        self._compare(f"registration, {CLIENTS} clients", results, REGISTER_MIN, headline=True)
         results = [Throughput(), Throughput()]
         with running_discovery() as ours, running_etcd() as etcd:
             for _ in range(ROUNDS):  # one client is slow, so all rounds fit into one host record
@@ -229,7 +229,7 @@ class Bench:
         """Write new keys of 128 bytes."""
         for clients in (1, CLIENTS):
             results = measure([Workload(cluster, self._key_writes, clients, once=True) for cluster in self.all])
-            self._compare(f"key write, {count_clients(clients)}", results, headline=clients == CLIENTS)
+            self._compare(f"key write, {count_clients(clients)}", results)
 
     def _numbers(self, count: int) -> list[int]:
         return list(itertools.islice(self.numbers, count))
@@ -240,7 +240,7 @@ class Bench:
     def heartbeats(self) -> None:
         """Send single heartbeats, then batches."""
         results = measure([Workload(cluster, heartbeats) for cluster in self.all])
-        self._compare(f"heartbeat, {CLIENTS} clients", results, HEARTBEAT_MIN)
+        self._compare(f"heartbeat, {CLIENTS} clients", results, HEARTBEAT_MIN, headline=True)
         batches = [self.ours.heartbeats(range(start, start + BATCH)) for start in range(0, KNOWN, BATCH)]
         [result] = measure_throughput([self.ours], lambda _: batches, 16)
         self._rows(f"batch of {BATCH} heartbeats, 16 clients", result)
@@ -251,13 +251,13 @@ class Bench:
         """List services of five instances."""
         for kind, goal in (("local", LOCAL_MIN), ("strong", STRONG_MIN)):
             results = measure([Workload(cluster, partial(lists, strong=kind == "strong")) for cluster in self.all])
-            self._compare(f"list 5 instances, {kind} read, {CLIENTS} clients", results, goal)
+            self._compare(f"list 5 instances, {kind} read, {CLIENTS} clients", results, goal, headline=kind == "strong")
 
     def follower_lists(self) -> None:
         """List the same services at a follower, and measure how much that depends on the leader."""
         title = "list 5 instances, local read at a follower"
         results = measure([Workload(cluster, lists, at_follower=True) for cluster in self.all])
-        self._compare(f"{title}, {CLIENTS} clients", results, headline=False)
+        self._compare(f"{title}, {CLIENTS} clients", results)
         requests = [self.ours.list(service, strong=False) for service in range(KNOWN // PER_SERVICE)]
         for clients in (1, CLIENTS):
             reads = f"{KNOWN // PER_SERVICE} services, {count_clients(clients)}"
@@ -307,8 +307,9 @@ class Bench:
         times = {cluster.name: expiry_delays(cluster) for cluster in self.all}
         self._times(f"end of a {EXPIRING_TTL_S} s TTL to removal at a follower", times)
         # Callers wait for the TTL as well, so a ratio of these delays would overstate the difference.
-        figures = [f"{1000 * statistics.median(samples):,.0f} ms" for samples in times.values()]
-        self.report.compare("removal after the TTL", "etcd", figures, None)
+        ours, etcd = (1000 * statistics.median(samples) for samples in times.values())
+        figures = f"{ours:,.0f} ms", f"{etcd:,.0f} ms"
+        self.report.compare("removal after the TTL", "etcd", figures, None, headline=ours > etcd)
 
     def outage(self) -> None:
         """Measure the time from the loss of the leader until a write that was sent afterwards is acknowledged."""
@@ -349,7 +350,7 @@ class Bench:
                 run_load(cluster.protocol, cluster.leader(), batches, BULK_CLIENTS, FILL_S_MAX, once=True)
             mib = self._record_memory(cluster)
         self.report.check_goal(f"node memory, {MANY:,} instances", Range.of([mib]), MEMORY_MAX_MIB, " MiB")
-        self._compare_costs(f"memory of one member, {MANY:,} leases", mib, etcd_mib, "{:.0f} MiB")
+        self._compare_costs(f"memory, {MANY:,} leases", mib, etcd_mib, "{:.0f} MiB")
 
     def _record_memory(self, cluster: ClusterUnderTest) -> float:
         mib = cluster.memory_mib()
@@ -589,7 +590,7 @@ ROWS: dict[str, Callable[[Bench], None]] = {
 
 
 def main() -> None:
-    options = parse_options("The HTTP benchmark.", ROWS)
+    options = parse_options("The HTTP benchmark.", ROWS, publishes=True)
     for program in (ETCD, go_client.PROGRAM):
         if not program.exists():
             sys.exit(f"{program} is not installed: run make bench BENCHMARKS=http")

@@ -1,8 +1,10 @@
 """Compare the packaged build with a pip installation in this script's Python. Run by ``make bench``.
 
-bench_install.py                              run everything (about two minutes) and print the tables
-bench_install.py commands                     run only the rows with these prefixes
-bench_install.py --page docs/performance.md   also put the headline rows on that page
+Each build runs three nodes, and they take turns under the load of 64 clients. A command's figure is the CPU time of its
+whole process, with cached bytecode.
+
+    bench_install.py                              run everything (about two minutes) and print the tables
+    bench_install.py commands                     run only the rows with these prefixes
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ from harness.bench.cpu import pss_mib
 from harness.bench.http_clients import Connection
 from harness.bench.http_clusters import PER_SERVICE, DiscoveryCluster, Request
 from harness.bench.report import Range, Report
-from harness.bench.runner import parse_options, publishing
+from harness.bench.runner import parse_options, reporting
 from harness.bench.throughput import measure_throughput
 from harness.cluster.edges import running_edge
 from harness.cluster.nodes import running_cluster, running_node
@@ -50,7 +52,6 @@ def add_row(report: Report, name: str, unit: str, package: Sequence[float], pip:
     figures = (f"{statistics.median(values):,.0f} {unit}" for values in (package, pip))
     cells = (name, *figures, str(Range.of_ratios(pip, package)))
     report.row(TABLE, *cells)
-    report.headline(dict(zip(COLUMNS, cells, strict=True)))
 
 
 def requests(folder: Path, report: Report) -> None:
@@ -124,7 +125,7 @@ def main() -> None:
         print("TESTS_PROGRAM names no packaged build, skipping the comparison with pip", file=sys.stderr)
         return
     report.table(TABLE, *COLUMNS)
-    with publishing("install", report, options.page):
+    with reporting(report):
         for title, row in ROWS.items():
             if options.selects(title):
                 with tempfile.TemporaryDirectory() as folder:

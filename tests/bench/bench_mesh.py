@@ -1,11 +1,11 @@
 """Compare a call through two sidecars with a direct call to the same application. Run by ``make bench``.
 
 The caller and the application are on two hosts in network namespaces.
-docs/internals/benchmarks.md describes the method.
+One client makes one call at a time, directly in plain text and through the sidecars in turn. Between sidecars, HTTP
+reuses its connections, whereas each TCP connection needs a TLS handshake.
 
     bench_mesh.py                              run everything (under a minute) and print the tables
     bench_mesh.py TCP                          run only the rows with these prefixes
-    bench_mesh.py --page docs/performance.md   also put the headline rows on that page
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from typing import NamedTuple
 from harness.bench.cpu import own_pss_mib
 from harness.bench.dns_load import on_cpu_s
 from harness.bench.report import Range, Report
-from harness.bench.runner import parse_options, program_version, progress, publishing
+from harness.bench.runner import parse_options, program_version, progress, reporting
 from harness.cluster.mesh import APP, APP_PORTS, TIMEOUT_S, Mesh, Run, descendants, get, inside, mesh_cluster
 from harness.cluster.requirements import require_client
 from harness.waiting import eventually
@@ -101,8 +101,6 @@ def compare(report: Report, title: str, web: Run, api: Run) -> None:
     cells = [*medians, f"{added.median:,.0f} us", str(Range.of_ratios(meshed, direct)), f"{cpu_us:,.0f} us"]
     progress(title, " | ".join(cells))
     report.row(LATENCY, title, *cells)
-    plain, through = (f"{statistics.median(path):,.0f} us" for path in (direct, meshed))
-    report.headline({"Call": title, "Direct": plain, f"Through sidecars ({report.programs[0]})": through})
 
 
 def memory(report: Report, mesh: Mesh, web: Run, api: Run) -> None:
@@ -115,7 +113,6 @@ def memory(report: Report, mesh: Mesh, web: Run, api: Run) -> None:
     for title, run in (("the caller", web), ("the application", api)):
         cells = [f"{own_pss_mib(pid):.0f} MiB" for pid in (run.pid, run.envoy_pid) if pid]
         report.row(MEMORY, title, *cells)
-        report.headline(dict(zip(("Sidecar of", "`discovery run`", "Envoy"), (title, *cells), strict=False)))
 
 
 def main() -> None:
@@ -126,7 +123,7 @@ def main() -> None:
     )
     report.table(MEMORY, "instance", "`discovery run`", "Envoy")
     with (
-        publishing("mesh", report, options.page),
+        reporting(report),
         tempfile.TemporaryDirectory() as folder,
         mesh_cluster(Path(folder), edges=1) as mesh,
     ):

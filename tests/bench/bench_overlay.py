@@ -1,15 +1,15 @@
-"""Measure the overlay on hosts that boot. Run by ``make bench``; it needs root, and each row takes about five minutes.
+"""Measure the container network on hosts that boot. Run by ``make bench``; it needs root.
 
-The row ``connection`` compares three paths between containers of two hosts: the overlay, a published port and Swarm's
-overlay. The last two have a pair of hosts of their own, so that our rules cost them nothing. The rounds alternate
-between the paths. The row ``idle`` compares the CPU time and memory of an idle edge with those of an earlier release.
+The row ``swarm`` compares the overlay with Swarm's: the time until a new container's first call is answered, and the
+speed of one connection, also through a published port. Swarm and that port have a pair of hosts of their own, so that
+our rules cost them nothing. The row ``idle`` measures the CPU time and memory of an idle container host.
 The row ``service`` measures a service address beside a cluster address, and the cost of 10,000 services.
 The row ``counting`` measures new connections with and without the table that counts them.
-The row ``changes`` measures the CPU time of a change under load. It needs no package, and takes about four minutes.
+The row ``changes`` measures the CPU time of a change under load. It needs no package.
 
-    bench_overlay.py                              print the tables
+    bench_overlay.py                              run everything (about 25 minutes) and print the tables
     bench_overlay.py idle                         run only this row
-    bench_overlay.py --page docs/performance.md   also put them on that page
+    bench_overlay.py --page docs/performance.md   also put the first two rows on that page
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ from pathlib import Path
 from typing import NamedTuple
 
 from harness.bench.changing_edge import changing_edge
+from harness.bench.first_calls import Pair
 from harness.bench.idle_edge import IdleEdge
 from harness.bench.report import Range, Report
-from harness.bench.runner import parse_options, progress, publishing
+from harness.bench.runner import parse_options, progress, publishing, reporting
 from harness.cluster.debian_hosts import DOCKER_28, NETWORK_TOOLS, TIMEOUT_S, Host
-from harness.cluster.releases import PREVIOUS
 from harness.containers import workloads
 from harness.containers.platform import packaged_hosts, set_up
 from harness.waiting import eventually
@@ -36,14 +36,10 @@ from harness.waiting import eventually
 ROUNDS, STREAM_S, EXCHANGES = 9, 3, 20_000
 SHARE_OF_SWARM_MIN = 0.9
 PORTS = IDENTITY_PORT, STREAM_PORT, ECHO_PORT = 80, 5201, 5202
-OURS, PUBLISHED, SWARM = "Cluster address", "Published port", "Swarm's overlay"
-TABLE = "One TCP connection between containers of two hosts"
-COLUMNS = ("Path", "Throughput", "Relative to Swarm", "Round trip", "Round trips per second, relative to Swarm")
-IDLE_CPU_MAX, IDLE_MEMORY_MAX = 1.0, 0.85
-SETTLE_S, MINUTE_S, IDLE_MINUTES = 20, 60, 3
+OURS, PUBLISHED, SWARM = "Cluster address", "Published port", "Swarm"
+SETTLE_S, MINUTE_S = 20, 60
 ALL = "All"
 IDLE_TABLE = "An idle edge with the container network and two containers"
-IDLE_COLUMNS = ("Process", "CPU time per minute", f"CPU time of {PREVIOUS}", "Memory", f"Memory of {PREVIOUS}")
 SERVICES, SERVICES_CPU_MAX, CHANGE_S_MAX, CHANGES = 10_000, 1.2, 0.2, 30
 CHANGE_PAUSE_S = 1  # so that each change meets an idle host
 SERVICE_TABLE = "A service address beside a cluster address"
@@ -158,12 +154,14 @@ def connect(server: Host, client: Host, name: str, options: str, network: str = 
     return route
 
 
-def set_up_routes(n1: Host, n2: Host, manager: Host, worker: Host) -> dict[str, Route]:
-    set_up("discovery init --systemd --container-network", [n1], [n2])
+def set_up_swarm(manager: Host, worker: Host) -> None:
     manager.output(f"docker swarm init --advertise-addr {manager.address}")
     token = manager.output("docker swarm join-token --quiet worker").strip()
     worker.output(f"docker swarm join --token {token} {manager.address}")
     manager.output("docker network create --driver overlay --attachable shared")
+
+
+def connect_routes(n1: Host, n2: Host, manager: Host, worker: Host) -> dict[str, Route]:
     exposed = " ".join(f"--expose {port}" for port in PORTS)
     published = " ".join(f"--publish {port}:{port}" for port in PORTS)
     return {
@@ -173,7 +171,7 @@ def set_up_routes(n1: Host, n2: Host, manager: Host, worker: Host) -> dict[str, 
     }
 
 
-def measure(routes: dict[str, Route], report: Report) -> None:
+def measure_routes(routes: dict[str, Route], report: Report) -> None:
     rates: dict[str, list[float]] = {name: [] for name in routes}
     trips: dict[str, list[float]] = {name: [] for name in routes}
     for _ in range(ROUNDS):
@@ -181,34 +179,46 @@ def measure(routes: dict[str, Route], report: Report) -> None:
             rates[name].append(route.gigabits_per_s())
             trips[name].append(route.round_trip_us())
             progress(name, f"{rates[name][-1]:.1f} Gbit/s, {trips[name][-1]:.1f} µs")
-    report.table(TABLE, *COLUMNS)
-    for name in routes:
+    for name in (OURS, PUBLISHED):
+        suffix = "" if name == OURS else " of a published port"
+        # The page is about the overlay, so it gets a published port only if that is slower.
         relative_rate = Range.of_ratios(rates[name], rates[SWARM])
+        figures = [f"{statistics.median(rates[side]):.1f} Gbit/s" for side in (name, SWARM)]
+        report.compare(f"throughput{suffix}", SWARM, figures, relative_rate, headline=name == OURS)
         relative_trips = Range.of_ratios(trips[SWARM], trips[name])
-        rate = f"{statistics.median(rates[name]):.1f} Gbit/s"
-        trip = f"{statistics.median(trips[name]):.1f} µs"
-        cells = (name, rate, str(relative_rate), trip, str(relative_trips))
-        report.row(TABLE, *cells)
-        report.headline(dict(zip(COLUMNS, cells, strict=True)))
+        figures = [f"{statistics.median(trips[side]):.1f} µs" for side in (name, SWARM)]
+        report.compare(f"round trip{suffix}", SWARM, figures, relative_trips, headline=name == OURS)
         if name == OURS:
             report.check_goal("throughput relative to Swarm", relative_rate, SHARE_OF_SWARM_MIN, at_least=True)
             report.check_goal("round trips relative to Swarm", relative_trips, SHARE_OF_SWARM_MIN, at_least=True)
 
 
-def compare_paths(page: Path | None) -> None:
-    report = Report()
+def measure_starts(ours: Pair, swarm: Pair, report: Report) -> None:
+    for title, measure_s in (("server", Pair.new_server_s), ("client", Pair.new_client_s)):
+        rounds = [(measure_s(ours), measure_s(swarm)) for _ in range(ROUNDS + 1)]
+        progress(f"new {title}", str(rounds))
+        ours_s, swarm_s = zip(*rounds[1:], strict=True)
+        figures = [f"{statistics.median(seconds):.2f} s" for seconds in (ours_s, swarm_s)]
+        advantage = Range.of_ratios(swarm_s, ours_s)
+        report.compare(f"first answered call of a new {title}", SWARM, figures, advantage, headline=True)
+
+
+def compare_with_swarm(page: Path | None) -> None:
     layers = dict.fromkeys(("n1", "n2", "manager", "worker"), (DOCKER_28, NETWORK_TOOLS))
     with (
-        publishing("overlay", report, page),
         tempfile.TemporaryDirectory() as folder,
-        packaged_hosts(Path(folder), layers) as hosts,
+        packaged_hosts(Path(folder), layers) as (n1, n2, manager, worker),
     ):
-        measure(set_up_routes(*hosts), report)
-
-
-def report_goal(report: Report, title: str, result: Range, maximum: float) -> None:
-    report.check_goal(title, result, maximum)
-    report.headline({"Measurement": title, "Result": str(result), "Goal": f"at most {maximum}"})
+        build = manager.output("docker version --format '{{.Server.Version}}'").strip()
+        version = build.partition("+")[0]  # without Debian's suffix
+        report = Report([f"{SWARM} {version}"])
+        with publishing("swarm", report, page):
+            set_up("discovery init --systemd --container-network", [n1], [n2])
+            set_up_swarm(manager, worker)
+            measure_routes(connect_routes(n1, n2, manager, worker), report)
+            for host in (n1, n2):  # on the default bridge, a first lookup would not wait for the container's rules
+                host.output("docker network create shared")
+            measure_starts(Pair(n2, n1, "shared"), Pair(worker, manager, "shared"), report)
 
 
 def with_total(figures: dict[str, float]) -> dict[str, float]:
@@ -226,45 +236,27 @@ def idle_round(edges: Sequence[IdleEdge]) -> list[dict[str, float]]:
     return used
 
 
-def measure_idle(current: IdleEdge, released: IdleEdge, report: Report) -> None:
+def measure_idle(edge: IdleEdge, report: Report) -> None:
     time.sleep(SETTLE_S)
-    current_rounds = []
-    released_rounds = []
-    for _ in range(IDLE_MINUTES):
-        current_s, released_s = idle_round([current, released])
-        current_rounds.append(current_s)
-        released_rounds.append(released_s)
-        progress("idle edge", f"{current_s[ALL]:.2f} s, {PREVIOUS}: {released_s[ALL]:.2f} s")
-    current_mib = with_total(current.pss_mib())
-    released_mib = with_total(released.pss_mib())
-    # An edge that has stopped doing its job would be cheap.
-    current.wait_until_working()
-    released.wait_until_working()
+    [used_s] = idle_round([edge])
+    sizes_mib = with_total(edge.pss_mib())
+    edge.wait_until_working()  # an edge that has stopped doing its job would be cheap
 
-    report.table(IDLE_TABLE, *IDLE_COLUMNS)
-    for name in current_mib:
-        cpu = [statistics.median(used[name] for used in rounds) for rounds in (current_rounds, released_rounds)]
-        memory = (current_mib[name], released_mib[name])
-        cells = (name, *(f"{seconds:.2f} s" for seconds in cpu), *(f"{mib:.0f} MiB" for mib in memory))
-        report.row(IDLE_TABLE, *cells)
-        report.headline(dict(zip(IDLE_COLUMNS, cells, strict=True)))
-
-    cpu_ratio = Range.of_ratios([used[ALL] for used in current_rounds], [used[ALL] for used in released_rounds])
-    report_goal(report, f"CPU time of all processes, relative to {PREVIOUS}", cpu_ratio, IDLE_CPU_MAX)
-    memory_ratio = Range.of_ratios([current_mib[ALL]], [released_mib[ALL]])
-    report_goal(report, f"Memory of all processes, relative to {PREVIOUS}", memory_ratio, IDLE_MEMORY_MAX)
+    report.table(IDLE_TABLE, "Process", "Memory", "CPU time per minute")
+    for name, mib in sizes_mib.items():
+        report.row(IDLE_TABLE, name, f"{mib:.0f} MiB", f"{used_s[name]:.2f} s")
+    report.headline({"Memory": f"{sizes_mib[ALL]:.0f} MiB", "CPU time per minute": f"{used_s[ALL]:.1f} s"})
 
 
-def compare_idle_edges(page: Path | None) -> None:
+def idle_host(page: Path | None) -> None:
     report = Report()
     layers = dict.fromkeys(("n1", "worker"), (DOCKER_28,))
     with (
-        publishing("idle edge", report, page),
+        publishing("idle", report, page),
         tempfile.TemporaryDirectory() as folder,
-        packaged_hosts(Path(folder, "current"), layers) as current,
-        packaged_hosts(Path(folder, "released"), layers, PREVIOUS) as released,
+        packaged_hosts(Path(folder), layers) as hosts,
     ):
-        measure_idle(IdleEdge(*current), IdleEdge(*released), report)
+        measure_idle(IdleEdge(*hosts), report)
 
 
 def call_api(host: Host, node: Host, program: str) -> str:
@@ -281,11 +273,9 @@ def measure_idle_services(balancing: IdleEdge, plain: IdleEdge, report: Report) 
     )
     ratio = Range.of_ratios(with_addresses, without)
     progress("idle edge", str(rounds))
-    report_goal(report, "CPU time of an idle edge, relative to no service addresses", ratio, SERVICES_CPU_MAX)
-    memory = [sum(edge.pss_mib().values()) for edge in (balancing, plain)]
-    report.headline(
-        {"Measurement": "Its memory", "Result": "{:.0f} MiB, against {:.0f} MiB".format(*memory), "Goal": ""}
-    )
+    report.check_goal("CPU time of an idle edge, relative to no service addresses", ratio, SERVICES_CPU_MAX)
+    with_mib, without_mib = (sum(edge.pss_mib().values()) for edge in (balancing, plain))
+    report.note(f"The idle edge has {with_mib:.0f} MiB, against {without_mib:.0f} MiB without service addresses.")
 
 
 def measure_change(node: Host, edge: Host, report: Report) -> None:
@@ -293,7 +283,7 @@ def measure_change(node: Host, edge: Host, report: Report) -> None:
     eventually(lambda: edge.output("getent hosts changing.default.svc.cluster.local"), TIMEOUT_S, "its address")
     seconds = Range.of([float(line) for line in call_api(edge, node, CHANGE).split()])
     progress("change", f"{seconds} s")
-    report_goal(report, "Seconds until a change is in the kernel", seconds, CHANGE_S_MAX)
+    report.check_goal("Seconds until a change is in the kernel", seconds, CHANGE_S_MAX)
 
 
 def measure_service_path(node: Host, edge: Host, report: Report) -> None:
@@ -312,14 +302,13 @@ def measure_service_path(node: Host, edge: Host, report: Report) -> None:
         speed = Range.of_ratios(cluster, service) if unit == "µs" else Range.of_ratios(service, cluster)
         cells = (title, *(f"{statistics.median(values):.1f} {unit}" for values in (cluster, service)), str(speed))
         report.row(SERVICE_TABLE, *cells)
-        report.headline(dict(zip(SERVICE_COLUMNS, cells, strict=True)))
 
 
-def compare_service_addresses(page: Path | None) -> None:
+def compare_service_addresses() -> None:
     report = Report()
     layers = dict.fromkeys(("n1", "worker"), (DOCKER_28, NETWORK_TOOLS))
     with (
-        publishing("service addresses", report, page),
+        reporting(report),
         tempfile.TemporaryDirectory() as folder,
         packaged_hosts(Path(folder, "balancing"), layers) as (node, edge),
         packaged_hosts(Path(folder, "plain"), layers) as (plain_node, plain_edge),
@@ -351,14 +340,13 @@ def measure_counting(node: Host, edge: Host, report: Report) -> None:
     cells = ("New connection with one round trip", *times, str(Range.of_ratios(without_us, with_us)))
     report.table(COUNTING_TABLE, *COUNTING_COLUMNS)
     report.row(COUNTING_TABLE, *cells)
-    report.headline(dict(zip(COUNTING_COLUMNS, cells, strict=True)))
 
 
-def compare_counting(page: Path | None) -> None:
+def compare_counting() -> None:
     report = Report()
     layers = dict.fromkeys(("n1", "worker"), (DOCKER_28, NETWORK_TOOLS))
     with (
-        publishing("counting", report, page),
+        reporting(report),
         tempfile.TemporaryDirectory() as folder,
         packaged_hosts(Path(folder), layers) as (node, edge),
     ):
@@ -374,13 +362,12 @@ def report_costs(report: Report, change: str, load: str, small_s: float, large_s
     cells = (change, load, cpu, str(ratio), f"at most {COST_RATIO_MAX}")
     report.table(COST_TABLE, *COST_COLUMNS)
     report.row(COST_TABLE, *cells)
-    report.headline(dict(zip(COST_COLUMNS, cells, strict=True)))
 
 
-def compare_changes(page: Path | None) -> None:
+def compare_changes() -> None:
     report = Report()
     with (
-        publishing("network changes", report, page),
+        reporting(report),
         tempfile.TemporaryDirectory() as folder,
         changing_edge(Path(folder)) as edge,
     ):
@@ -403,20 +390,16 @@ def compare_changes(page: Path | None) -> None:
         report_costs(report, "Another host gets a subnet", load, few_s, many_s)
 
 
-ROWS = {
-    "connection": compare_paths,
-    "idle": compare_idle_edges,
-    "service": compare_service_addresses,
-    "counting": compare_counting,
-    "changes": compare_changes,
-}
+PUBLISHED_ROWS = {"swarm": compare_with_swarm, "idle": idle_host}
+OTHER_ROWS = {"service": compare_service_addresses, "counting": compare_counting, "changes": compare_changes}
 
 
 def main() -> None:
-    options = parse_options("The overlay benchmark.", ROWS)
-    for title, row in ROWS.items():
-        if options.selects(title):
-            row(options.page)
+    options = parse_options("The overlay benchmark.", [*PUBLISHED_ROWS, *OTHER_ROWS], publishes=True)
+    for title in filter(options.selects, PUBLISHED_ROWS):
+        PUBLISHED_ROWS[title](options.page)
+    for title in filter(options.selects, OTHER_ROWS):
+        OTHER_ROWS[title]()
 
 
 if __name__ == "__main__":

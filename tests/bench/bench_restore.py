@@ -1,10 +1,13 @@
 """Measure what it costs an edge to put back the services of its host, after the restore of a backup that lacks them.
 
+Each size gets a new cluster from ``init`` and ``join``. Ten native instances and ten Consul services send a heartbeat
+every second. The others are Consul services, and every tenth of them has a TTL check. The CPU times count from the
+start of the restore until a follower lists every service and the edge has caught up.
+
 It exits with status 1 if the cost grows too fast with the number of services, or if a heartbeat gets 404.
 Run by ``make bench``; it takes about five minutes.
 
     bench_restore.py                              print the tables
-    bench_restore.py --page docs/performance.md   also put the results on that page
     BENCH_ROUNDS=1 bench_restore.py               restore each size only once
 """
 
@@ -25,7 +28,7 @@ from typing import Literal, NamedTuple
 
 from harness.bench.cpu import CpuUsage
 from harness.bench.report import Range, Report
-from harness.bench.runner import parse_options, progress, publishing
+from harness.bench.runner import parse_options, progress, reporting
 from harness.cluster.installations import Deployment, Host
 from harness.dev.tree import ROOT
 from harness.waiting import eventually
@@ -241,7 +244,6 @@ def report_size(report: Report, size: int, rounds: Sequence[Round]) -> bool:
         f"{not_found:,} of {len(statuses):,}",
     )
     report.row(TABLE, *cells)
-    report.headline(dict(zip(COLUMNS, cells, strict=True)))
     is_complete = report.check_goal(f"services that did not return, of {size:,}", Range.of([rounds[-1].missing]), 0)
     has_no_404 = report.check_goal(f"heartbeats that got 404, {size:,} services", Range.of([not_found]), 0)
     return is_complete and has_no_404
@@ -252,15 +254,14 @@ def report_ratio(report: Report, small: Sequence[Round], large: Sequence[Round])
     small_s = median(each.edge_cpu_s for each in small)
     ratio = Range.of([each.edge_cpu_s / small_s for each in large])
     name = f"CPU of the edge, {LARGE:,} services / {SMALL:,}"
-    report.headline({"Growth": name, "Ratio": str(ratio), "Goal": f"≤ {RATIO_MAX}"})
     return report.check_goal(name, ratio, RATIO_MAX)
 
 
 def main() -> None:
-    options = parse_options("The benchmark of a host's restoration.", ())
+    parse_options("The benchmark of a host's restoration.", ())
     report = Report()
     report.table(TABLE, *COLUMNS)
-    with publishing("restore", report, options.page), tempfile.TemporaryDirectory() as folder:
+    with reporting(report), tempfile.TemporaryDirectory() as folder:
         small = measure(Path(folder, "small"), SMALL)
         large = measure(Path(folder, "large"), LARGE)
         met = [report_size(report, SMALL, small), report_size(report, LARGE, large), report_ratio(report, small, large)]

@@ -1,11 +1,16 @@
 """Compare the failed calls to saturated servers with and without the effect of the mark ``queue``.
 
-``make bench`` runs it. docs/internals/benchmarks.md describes the method.
+Each server runs as two equal services with three instances, on three edges, under ``discovery run`` without a check.
+One of the two has ``min_healthy`` at 1, so its marks have no effect. All servers run together, so each has a small
+capacity (:mod:`harness.bench.busy_servers`), and every 13 s one instance of each service gets SIGHUP.
+
+Calls start at random times, even if earlier ones hang. In each minute, their rate is 70% of the capacity for 20 s,
+100% for 20 s, 150% for 10 s and 30% for 10 s. Each call asks a caching dnsmasq, takes the addresses in turn, and fails
+after 5 s. The difference has two standard errors, from its spread over the minutes.
 
     bench_saturation.py                              run all servers together (22 minutes) and print the tables
     bench_saturation.py gunicorn JVM                 run only the servers with these prefixes
     MINUTES=3 bench_saturation.py                    call them for 3 minutes instead of 20
-    bench_saturation.py --page docs/performance.md   also put the headline rows on that page
 """
 
 from __future__ import annotations
@@ -34,7 +39,7 @@ import requests
 from harness.bench import busy_servers
 from harness.bench.busy_servers import MEAN_WORK_S, QUICK_S, SERVERS, SLOW_S, SLOW_SHARE, WORKERS, Server
 from harness.bench.report import Range, Report
-from harness.bench.runner import parse_options, progress, publishing
+from harness.bench.runner import parse_options, progress, reporting
 from harness.cluster.hosts import DNS_PORT, HTTP_PORT
 from harness.cluster.mesh import TIMEOUT_S, Mesh, descendants, inside, mesh_cluster
 from harness.cluster.processes import children
@@ -270,7 +275,6 @@ def add_results(report: Report, twins: Twins, marks: MarkLog) -> None:
     }
     report.table("Saturation", *cells, "Capacity")
     report.row("Saturation", *cells.values(), f"{twins.capacity_per_s:.0f} calls/s")
-    report.headline(cells)
     invalid = f"a call started {twins.late_s:.1f} s late" if twins.late_s > LATE_MAX_S else ""
     report.check_goal(f"{twins.title}: failed", Range.of([failed]), failed_without, " calls", invalid=invalid)
 
@@ -279,7 +283,7 @@ def main() -> None:
     options = parse_options("The benchmark of saturated servers.", SERVERS)
     report = Report()
     with (
-        publishing("saturation", report, options.page),
+        reporting(report),
         tempfile.TemporaryDirectory() as folder,
         contextlib.ExitStack() as limits,  # outlasts the machines, whose processes it holds
         mesh_cluster(Path(folder), nodes=1, edges=INSTANCES) as mesh,

@@ -1,6 +1,7 @@
 """Measure the cost of more instances and more edges. Run by ``make bench``.
 
-docs/internals/benchmarks.md describes the method.
+docs/internals/benchmarks.md describes the method. The longest HTTP delay during a backup stands for the pause of a
+Raft snapshot, because both start by copying the tables in one step.
 
     bench_scale.py                              run everything (about six minutes, 8 GiB) and print the tables
     bench_scale.py "1000 " edges                run only the rows with these prefixes
@@ -264,13 +265,10 @@ def measure_instances(report: Report, costs: dict[int, Costs], count: int) -> No
     report.headline(
         {
             "Instances": f"{count:,}",
-            "Memory": cells[0],
-            "With warm caches": cells[1],
+            "Memory": cells[1],
             "Disk": cells[2],
             "Restart": f"{stop.elapsed_s:.1f} s",
             "After a crash": f"{crash.elapsed_s:.1f} s",
-            "CPU per heartbeat": cpu_cells[0],
-            "Snapshot pause": f"{longest_ms:.0f} ms",
         }
     )
     progress(f"{count:,}: {cells} {stop}, {crash}; {cpu_cells}; {backup_s:.1f} s, {longest_ms:.0f} ms")
@@ -408,7 +406,7 @@ def main() -> None:
     costs: dict[int, Costs] = {}
     rows = {f"{count} instances": partial(measure_instances, report, costs, count) for count in COUNTS}
     rows |= {f"edges {count}": partial(measure_edges, report, count) for count in EDGES}
-    options = parse_options("The scale benchmark.", rows)
+    options = parse_options("The scale benchmark.", rows, publishes=True)
     report.table(SIZES, "instances", *SIZE_COLUMNS)
     report.table(COSTS, "instances", *COST_COLUMNS)
     report.table(EDGE_COSTS, "edges", *EDGE_COLUMNS)

@@ -4,7 +4,6 @@ It needs strace, which delays every fdatasync of a node process, and permission 
 write, and sends heartbeats one after another until the write returns.
 
     bench_slow_disk.py                              print the table
-    bench_slow_disk.py --page docs/performance.md   also put the headline rows on that page
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from harness.bench.report import Range, Report
-from harness.bench.runner import parse_options, publishing
+from harness.bench.runner import parse_options, reporting
 from harness.cluster.nodes import Cluster, Node, running_cluster
 from harness.cluster.syscalls import injected
 
@@ -57,20 +56,18 @@ def measure(cluster: Cluster, strace: str, report: Report) -> None:
             )
             report.row(TABLE, disks, str(at_leader), str(at_follower))
             slowest = max(at_leader, at_follower)
-            report.headline(
-                {"Slow disk on": disks, f"Slowest heartbeat during a {SYNC_S} s sync": f"{slowest.median:.0f} ms"}
-            )
             name = f"slowest heartbeat during a {SYNC_S} s sync on {disks}"
             report.check_goal(name, slowest, HEARTBEAT_MS_MAX, " ms")
     assert cluster.leader() is leader, "the leader changed during the measurement"
 
 
 def main() -> None:
-    options, report = parse_options("The slow disk benchmark.", ()), Report()
+    parse_options("The slow disk benchmark.", ())
+    report = Report()
     strace = shutil.which("strace") or sys.exit("cannot delay syncs: strace is not installed (apt install strace)")
     report.table(TABLE, "slow disk on", "sent to the leader", "sent to a follower")
     with (
-        publishing("slow disk", report, options.page),
+        reporting(report),
         tempfile.TemporaryDirectory() as folder,
         running_cluster(Path(folder)) as cluster,
     ):

@@ -1,10 +1,11 @@
 """Measure ``discovery sync cluster`` between two sites, and one change in ``sync consul``. Run by ``make bench``.
 
-docs/internals/benchmarks.md describes the method.
+Two single nodes and one sync run without TLS, and the source has the instances of the scale benchmark. The sync reads
+through a relay that counts HTTP bytes and adds no delay. Instances get a new port at a fixed rate, and the delay lasts
+until a watch on the mirror reports it.
 
     bench_sync.py                              run everything (about eight minutes) and print the tables
     bench_sync.py "10000 "                     run only the rows with these prefixes
-    bench_sync.py --page docs/performance.md   also put the headline rows on that page
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from harness.bench.cpu import cpu_s, pss_mib
 from harness.bench.dataset import PER_SERVICE, address_of, populate, service_of
 from harness.bench.dns_load import on_cpu_s, quantile
 from harness.bench.report import Range, Report
-from harness.bench.runner import parse_options, progress, publishing
+from harness.bench.runner import parse_options, progress, reporting
 from harness.bench.site_estimate import Costs, Usage, add_estimate
 from harness.cluster.link import Link
 from harness.cluster.mirrors import running_sync, site_node
@@ -194,11 +195,6 @@ def divided(usage: Usage, divisor: float) -> Usage:
     return Usage(*(value / divisor for value in usage))
 
 
-def headline(report: Report, measurement: str, result: str) -> None:
-    """Add a row to the performance page."""
-    report.headline({"Measurement": measurement, "Result": result})
-
-
 def measure_latency(report: Report, sites: Sites, case: str, instances: list[tuple[str, int]], per_s: int) -> None:
     """Add a row of latencies."""
     delays = sites.latencies_ms(instances, per_s)
@@ -206,7 +202,6 @@ def measure_latency(report: Report, sites: Sites, case: str, instances: list[tup
     report.table(LATENCY, "mirrored instances", "changes", "p50", "p99", "max")
     figures = (f"{value:,.0f} ms" for value in (quantile(delays, 0.5), p99, delays[-1]))
     report.row(LATENCY, case, f"{len(delays):,} at {per_s}/s", *figures)
-    headline(report, f"Delay of a change, {case}", f"{quantile(delays, 0.5):,.0f} ms (p99: {p99:,.0f} ms)")
     report.check_goal(f"p99, {case}", Range.of([p99]), P99_MS_MAX, " ms")
 
 
@@ -244,7 +239,6 @@ def report_first_syncs(report: Report, runs: list[FirstSync]) -> None:
             *(f"{ratio:.2f}" for ratio in ratios),
             f"{added * 1e6:,.0f} us" if added else "",
         )
-    headline(report, f"First sync of {runs[-1].instances:,} instances", f"{runs[-1].elapsed_s:.1f} s")
     report.check_goal("growth of the time per instance", Range.of([ratios[0]]), GROWTH_MAX)
 
 
@@ -258,8 +252,6 @@ def report_costs(report: Report, small: FirstSync, large: FirstSync, idle: Usage
     for name, usage in (("first sync, per instance", first), ("one change", change)):
         report.row(COSTS, name, *(f"{value * 1e6:,.0f} us" for value in usage[:-1]), f"{usage.link:,.0f} bytes")
     report.row(COSTS, "idle, of a core", *(f"{value * 100:.2f} %" for value in idle[:-1]), f"{idle.link:,.0f} bytes/s")
-    headline(report, "Memory of the sync per instance", f"{memory.sync:,.0f} bytes")
-    headline(report, "Traffic per change", f"{change.link:,.0f} bytes")
     size = large.catalog_bytes / large.instances
     add_estimate(report, Costs(memory, sync_base, first, change, idle, large.instances, size, PER_SERVICE))
 
@@ -362,7 +354,7 @@ def main() -> None:
     if not any(map(options.selects, rows)):
         sys.exit("no row has that prefix; --help lists the rows")
     report = Report()
-    with publishing("sync", report, options.page):
+    with reporting(report):
         if counts := [count for count in COUNTS if options.selects(f"{count} instances")]:
             measure_sizes(report, counts)
         if options.selects(RELEASE_ROW) and PROGRAM == PIP_PROGRAM:  # the packaged build cannot run other source

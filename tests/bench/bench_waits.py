@@ -268,7 +268,7 @@ def add_results(report: Report, results: dict[int, Waits]) -> None:
 
 
 def main() -> None:
-    options = parse_options("The benchmark of what a user waits for.", ("discovery COMMAND", "UI"))
+    options = parse_options("The benchmark of what a user waits for.", ("discovery COMMAND", "UI"), publishes=True)
     report = Report()
     with publishing("waits", report, options.page), tempfile.TemporaryDirectory() as folder:
         isolate(Path(folder))

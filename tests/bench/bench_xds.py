@@ -5,7 +5,6 @@ and for the response that shows it to one client. A second table compares a serv
 
     bench_xds.py                              run everything (under half a minute) and print the tables
     bench_xds.py grpc                         run only the rows with these prefixes
-    bench_xds.py --page docs/performance.md   also put the headline rows on that page
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ from harness.bench.http_clients import Connection
 from harness.bench.http_clusters import Request
 from harness.bench.http_pool import connect_clients, send_all
 from harness.bench.report import Range, Report
-from harness.bench.runner import parse_options, progress, publishing
+from harness.bench.runner import parse_options, progress, reporting
 from harness.cluster.nodes import HOST, Node, free_port
 from harness.cluster.releases import PREVIOUS, previous_release
 from harness.cluster.xds_client import EndpointStream
@@ -127,7 +126,6 @@ def compare(report: Report, servers: list[Server], row: str) -> None:
     plain, previous, policy = costs
     _report_ratio(report, POLICY_TABLE, title, policy, plain, "under a policy, relative to none", POLICY_COST_MAX)
     _report_ratio(report, TABLE, title, plain, previous, f"relative to {PREVIOUS}", COST_MAX)
-    report.headline({"Protocol": title, TABLE: f"{Range.of(plain).median:.1f} ms"})
 
 
 def _report_ratio(
@@ -144,7 +142,7 @@ def main() -> None:
     options, report = parse_options("The xDS benchmark.", ROWS), Report()
     report.table(TABLE, "protocol", "discovery", PREVIOUS, "ratio")
     report.table(POLICY_TABLE, "protocol", "with the policy", "without", "ratio")
-    with publishing("xds", report, options.page), ExitStack() as stack:
+    with reporting(report), ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         nodes = (partial(Node, "n1", folder / "new"), partial(previous_release, folder))
         servers = [stack.enter_context(Server(make_node).running()) for make_node in nodes]

@@ -1,6 +1,8 @@
 """The calls of Spring applications after a provider is killed, frozen, lost or deployed, beside Eureka.
 
 At the default settings, an event takes minutes to settle. Each therefore has its own service, and all happen at once.
+The caller departs from the defaults only in its timeout of 2 s, and has no Spring Retry. A deployment sends SIGTERM
+without a drain. Both registries have 100 more instances, or Eureka's self-preservation would keep the dead providers.
 """
 
 from __future__ import annotations

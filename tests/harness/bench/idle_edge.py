@@ -17,7 +17,6 @@ PROCESSES: Final = {
     "discovery.edge": "Edge",
     "discovery.dns.worker": "DNS worker",
     "overlay": "Container process",
-    "discovery.containers": "Container process",  # 0.11.0 has a second one
 }
 """The name of each kind of process, by an argument that only this kind has."""
 _SERVICES: Final = ("web", "db")

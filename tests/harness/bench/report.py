@@ -12,6 +12,9 @@ EN_DASH: Final = "\u2013"
 GOAL_COLUMNS: Final = ("measurement", "goal", "result", "range", "met")
 COMPARISONS: Final = "Comparison (above 1, discovery is better)"
 COMPARISON_COLUMNS: Final = ("Measurement", "discovery", "Peer", "Ratio")
+NOT_MEASURED: Final = "Not measured yet."
+_RUN: Final = re.compile(r"(?m)^(All figures are for )(.+)\.$")
+_BEGIN: Final = re.compile(r"<!-- (.+) results begin -->")
 
 
 class Range(NamedTuple):
@@ -51,7 +54,8 @@ class Report:
 
     def __init__(self, programs: Iterable[str] = ()) -> None:
         self.programs = tuple(programs)
-        self._headlines: dict[tuple[str, ...], list[tuple[str, ...]]] = {}  # the rows, by their columns
+        self._headlines: dict[tuple[str, ...], dict[str, tuple[str, ...]]] = {}  # by columns, and then by first cell
+        self._advantages: dict[str, float] = {}  # of the published comparisons, by measurement
         self._tables: dict[str, list[tuple[str, ...]]] = {}
         self._notes: list[str] = []
         self._goals: list[tuple[str, ...]] = [GOAL_COLUMNS]
@@ -69,19 +73,25 @@ class Report:
         self._tables[title].append(cells)
 
     def headline(self, cells: Mapping[str, str]) -> None:
-        """Add a row to the performance page, as cells by column. Rows with the same columns form one table."""
-        self._headlines.setdefault(tuple(cells), []).append(tuple(cells.values()))
+        """Add a row to the performance page, as cells by column. Rows with the same columns form one table.
+
+        It replaces a row with the same first cell.
+        """
+        row = tuple(cells.values())
+        self._headlines.setdefault(tuple(cells), {})[row[0]] = row
 
     def compare(
         self, name: str, peer: str, figures: Sequence[str], advantage: Range | None, *, headline: bool = False
     ) -> None:
         """Add a row to the table of comparisons. It is also a headline if discovery is worse than the peer.
 
+        Of several peers in one measurement, only the strongest is a headline.
+
         Args:
             peer: the other server. Each of :attr:`programs` that it names gets its version.
             figures: our result and the peer's.
             advantage: our rate divided by its rate, or its cost divided by our cost. NaN adds no row. ``None``
-                publishes the figures without a ratio, for those whose ratio would mislead.
+                gives the figures without a ratio, for those whose ratio would mislead.
             headline: publish the row even if discovery is better.
         """
         if advantage and math.isnan(advantage.median):
@@ -91,7 +101,10 @@ class Report:
         cells = name, ours, f"{self._with_versions(peer)}: {theirs}", ratio
         self.table(COMPARISONS, *COMPARISON_COLUMNS)
         self.row(COMPARISONS, *cells)
-        if headline or advantage is None or advantage.median < 1:
+        median = advantage.median if advantage else 1.0
+        is_strongest = median < self._advantages.get(name, math.inf)
+        if is_strongest and (headline or median < 1):
+            self._advantages[name] = median
             self.headline(dict(zip(COMPARISON_COLUMNS, cells, strict=True)))
 
     def _with_versions(self, peer: str) -> str:
@@ -128,7 +141,7 @@ class Report:
 
     def headlines(self) -> str:
         """Return the tables for the performance page."""
-        return "\n\n".join(_markdown([columns, *rows]) for columns, rows in self._headlines.items())
+        return "\n\n".join(_markdown([columns, *rows.values()]) for columns, rows in self._headlines.items())
 
 
 def _markdown(rows: Sequence[Sequence[str]]) -> str:
@@ -148,3 +161,20 @@ def insert_results(page: str, benchmark: str, text: str) -> str:
     if end not in rest:
         raise ValueError(f"cannot insert the results: the page needs the markers {begin} and {end}")
     return f"{before}{begin}\n\n{text.strip()}\n\n{end}{rest.partition(end)[2]}"
+
+
+def set_run(page: str, run: str) -> str:
+    """Return the page with this build and machine. It loses the results of any other, so that it never mixes two.
+
+    Raises:
+        ValueError: the page has no line that names them.
+    """
+    match = _RUN.search(page)
+    if match is None:
+        raise ValueError('cannot name the run: the page needs a line "All figures are for ...."')
+    if match[2] == run:
+        return page
+    page = page.replace(match[0], f"{match[1]}{run}.")
+    for benchmark in _BEGIN.findall(page):
+        page = insert_results(page, benchmark, NOT_MEASURED)
+    return page

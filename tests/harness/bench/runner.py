@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import datetime
 import os
 import platform
 import re
@@ -18,11 +17,12 @@ from typing import Final, NamedTuple
 
 from discovery import __version__
 from harness.bench.plot import PLOT, read_comparisons, to_svg
-from harness.bench.report import Report, insert_results
+from harness.bench.report import Report, insert_results, set_run
 from harness.cluster.requirements import CLIENTS, PIP_PROGRAM, PROGRAM, PROGRAM_PYTHON
 
 ETCD: Final = CLIENTS / "bin/etcd-newest"
 COREDNS: Final = CLIENTS / "bin/coredns-newest"
+_PROGRAM_FILES: Final = (":/discovery", ":/api", ":/dns", ":/packaging", ":/requirements")
 
 
 class Options(NamedTuple):
@@ -36,32 +36,46 @@ class Options(NamedTuple):
         return not self.rows or row.startswith(self.rows)
 
 
-def parse_options(description: str, rows: Iterable[str]) -> Options:
-    """Parse the command line of a benchmark that has these rows."""
+def parse_options(description: str, rows: Iterable[str], *, publishes: bool = False) -> Options:
+    """Parse the command line of a benchmark that has these rows. One that ``publishes`` has the option ``--page``."""
     parser = argparse.ArgumentParser(description=description)
     parser.add_argument("rows", nargs="*", help=f"prefixes of the rows to measure (default: all): {', '.join(rows)}")
-    parser.add_argument("--page", type=Path, help="Markdown page to update with the results")
+    parser.set_defaults(page=None)
+    if publishes:
+        parser.add_argument("--page", type=Path, help="Markdown page to update with the results")
     options = parser.parse_args()
+    if options.page and PROGRAM == PIP_PROGRAM:  # its results would replace all those of the package
+        parser.error("--page needs the packaged build in TESTS_PROGRAM, as `make bench` sets it")
     return Options(tuple(options.rows), options.page)
 
 
 @contextmanager
+def reporting(report: Report) -> Iterator[str]:
+    """Let the block fill the report, and then print all of it. Yield a description of the build and the machine."""
+    run = _describe_run()
+    load_before = os.getloadavg()[0]
+    started = time.monotonic()
+    yield run
+    system = ", ".join([f"Linux {'.'.join(platform.release().split('.')[:2])}", *report.programs])
+    load = f"Load average {load_before:.1f} before, {os.getloadavg()[0]:.1f} after"
+    report.note(f"{run}; {system}. {load}; {time.monotonic() - started:.0f} s.")
+    print(report.text(), flush=True)
+
+
+@contextmanager
 def publishing(benchmark: str, report: Report, page: Path | None) -> Iterator[None]:
-    """Let the block fill the report. Then print all of it, and put its headlines on the page and in the page's plot.
+    """Do what :func:`reporting` does, and put the report's headlines on the page and in the page's plot.
 
     Raises:
         ValueError: the page has no markers for this benchmark. The block has not run.
     """
     if page:
         insert_results(page.read_text(), benchmark, "")
-    run, load_before, started = _describe_run(), os.getloadavg()[0], time.monotonic()
-    yield
-    system = ", ".join([f"Linux {'.'.join(platform.release().split('.')[:2])}", *report.programs])
-    load = f"Load average {load_before:.1f} before, {os.getloadavg()[0]:.1f} after"
-    report.note(f"{run}; {system}. {load}; {time.monotonic() - started:.0f} s.")
-    print(report.text(), flush=True)
+    with reporting(report) as run:
+        yield
     if page:
-        text = insert_results(page.read_text(), benchmark, f"{report.headlines()}\n\n{run}; load {load_before:.1f}.")
+        text = set_run(page.read_text(), run)
+        text = insert_results(text, benchmark, report.headlines())
         page.write_text(text)
         (page.parent / PLOT).parent.mkdir(exist_ok=True)
         (page.parent / PLOT).write_text(to_svg(read_comparisons(text)))
@@ -83,7 +97,7 @@ def program_version(program: str | Path, *flags: str) -> str:
 
 
 def describe_commit(tree: Path) -> str:
-    """Return the commit of a work tree, marked if the code was edited. Publishing edits ``docs``, which is no code."""
+    """Return the last commit of a work tree that changed the program, marked if the program was edited since."""
     if shutil.which("git") is None:
         return "unknown commit"
 
@@ -91,14 +105,15 @@ def describe_commit(tree: Path) -> str:
         command = ["git", "-C", str(tree), *arguments]
         return subprocess.run(command, capture_output=True, text=True, check=False).stdout.strip()  # noqa: S603
 
-    edited = git("status", "--porcelain", "--untracked-files=no", "--", ":/", ":!/docs")
-    return (git("rev-parse", "--short", "HEAD") or "unknown commit") + ("-dirty" if edited else "")
+    edited = git("status", "--porcelain", "--untracked-files=no", "--", *_PROGRAM_FILES)
+    commit = git("log", "-1", "--format=%h", "--", *_PROGRAM_FILES) or "unknown commit"
+    return f"{commit}-dirty" if edited else commit
 
 
 def _describe_run() -> str:
     cpuinfo = Path("/proc/cpuinfo").read_text()
     model = next((line.partition(":")[2].strip() for line in cpuinfo.splitlines() if "model name" in line), "CPU")
     build = f"discovery {__version__} ({describe_commit(Path(__file__).parent)})"
-    today = datetime.datetime.now(datetime.UTC).date()
     python = program_version(PROGRAM_PYTHON, "--version").replace("python", "CPython")
-    return f"{today}; {build}; {'pip' if PROGRAM == PIP_PROGRAM else 'package'}, {python}; {os.cpu_count()} x {model}"
+    origin = "pip" if PROGRAM == PIP_PROGRAM else "the package"
+    return f"{build} from {origin}, with {python}, on {os.cpu_count()} cores ({model})"

@@ -51,7 +51,7 @@ class Throughput:
 
     def cpu(self) -> str:
         """Return the median CPU time as a table cell."""
-        return f"{statistics.median(self.cpu_us):.0f} us"
+        return f"{statistics.median(self.cpu_us):.0f} µs"
 
     def cells(self) -> list[str]:
         """Return the median rate, CPU time, p50 and p99 as table cells."""

@@ -20,7 +20,7 @@ from discovery import limits
 from discovery.raft.storage.wal_format import is_segment_name
 from harness.bench.cpu import node_cpu_s
 from harness.bench.report import Report
-from harness.bench.runner import publishing
+from harness.bench.runner import reporting
 from harness.cluster.edges import running_edge
 from harness.cluster.nodes import HOST, Cluster, Node, free_port
 from harness.soak.churn import Churn, Target
@@ -172,7 +172,7 @@ def main() -> None:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="soak-")))
         heaps = HeapReports(folder / "heaps")
         targets = stack.enter_context(_running_hosts(folder, heaps.prefix))
-        stack.enter_context(publishing("soak", report, None))
+        stack.enter_context(reporting(report))
 
         hosts = [target.host for target in targets]
         churn, cpu_s = Churn(targets, hosts[:-1]), sum(map(node_cpu_s, hosts))

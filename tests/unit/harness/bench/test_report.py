@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from harness.bench.plot import PLOT, read_comparisons
-from harness.bench.report import Range, Report, insert_results
+from harness.bench.report import NOT_MEASURED, Range, Report, insert_results, set_run
 from harness.bench.runner import describe_commit, publishing
 from harness.dev.tree import ROOT
 
@@ -53,7 +53,7 @@ def test_tables_keep_their_order_and_empty_ones_are_omitted() -> None:
 
 def test_comparison_without_a_ratio_is_published_but_not_plotted():
     report = Report()
-    report.compare("removal", "etcd", ("30 ms", "270 ms"), None)
+    report.compare("removal", "etcd", ("30 ms", "270 ms"), None, headline=True)
     assert "| removal | 30 ms | etcd: 270 ms |" in report.headlines()
     assert read_comparisons(report.headlines()) == []
 
@@ -68,6 +68,26 @@ def test_comparison_is_a_headline_if_chosen_or_if_discovery_is_worse() -> None:
         "| worse | 1/s | CoreDNS 1.8.4 + etcd 3.4.23, cached: 2/s | 0.50 |",
     ]
     assert "| better | 3/s |" in report.text()
+
+
+def test_page_gets_only_the_strongest_peer_of_a_measurement() -> None:
+    report = Report()
+    for peer, ratio in (("BIND", 1.5), ("NSD", 0.7), ("Knot", 0.9)):
+        report.compare("query", peer, ("4 µs", "3 µs"), Range.of([ratio]), headline=True)
+    assert report.headlines().splitlines()[2:] == ["| query | 4 µs | NSD: 3 µs | 0.70 |"]
+    assert "Knot: 3 µs" in report.text()
+
+
+def test_results_of_another_build_or_machine_leave_the_page() -> None:
+    empty = "All figures are for one.\n\n<!-- dns results begin --><!-- dns results end -->"
+    page = insert_results(empty, "dns", "4 µs")
+    assert set_run(page, "one") == page
+    assert set_run(page, "another") == insert_results(empty.replace("one", "another"), "dns", NOT_MEASURED)
+
+
+def test_performance_page_is_complete_and_from_a_commit() -> None:
+    assert NOT_MEASURED not in PAGE.read_text(), "run make bench PAGE=docs/performance.md"
+    assert "-dirty" not in PAGE.read_text()
 
 
 def test_page_gets_the_headlines_and_the_terminal_the_full_tables(tmp_path: Path, capsys) -> None:
@@ -90,8 +110,8 @@ def test_page_without_markers_is_refused_before_the_measurement(tmp_path: Path) 
         pytest.fail("the benchmark ran")
 
 
-def test_only_edited_code_marks_the_commit_as_dirty(tmp_path: Path, require_tool) -> None:
-    page, code = tmp_path / "docs/performance.md", tmp_path / "tests/code.py"
+def test_only_a_change_of_the_program_changes_the_commit(tmp_path: Path, require_tool) -> None:
+    page, code = tmp_path / "docs/performance.md", tmp_path / "discovery/code.py"
     for path in (page, code):
         path.parent.mkdir()
         path.touch()
@@ -100,6 +120,8 @@ def test_only_edited_code_marks_the_commit_as_dirty(tmp_path: Path, require_tool
         subprocess.run([*git, *arguments], cwd=tmp_path, check=True)
     commit = describe_commit(code.parent)
     page.write_text("results")
+    assert describe_commit(code.parent) == commit
+    subprocess.run([*git, "commit", "-qam", "results"], cwd=tmp_path, check=True)
     assert describe_commit(code.parent) == commit
     code.write_text("edited")
     assert describe_commit(code.parent) == f"{commit}-dirty"
