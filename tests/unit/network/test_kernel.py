@@ -72,7 +72,7 @@ def programs(monkeypatch):
     monkeypatch.setattr(
         conntrack, "forget_stale_flows", lambda plan, reached, moved=(): programs.run(FORGET_FLOWS, reached)
     )
-    monkeypatch.setattr(conntrack, "forget_former_sources", lambda before, plan: None)  # it needs root
+    monkeypatch.setattr(conntrack, "_flows", lambda cidr, dump_filter: iter(()))  # every dump of flows needs root
     monkeypatch.setattr(nftables, "contents", lambda: programs.contents)
     monkeypatch.setattr(nftables, "generation", lambda: programs.generation)
     monkeypatch.setattr(nftables, "has_guard", lambda: bool(programs.contents))
