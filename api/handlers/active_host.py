@@ -14,7 +14,7 @@ from discovery.registry.projects import Projects
 from discovery.reserved_keys.agents import HEARTBEAT_S
 from discovery.text import brief
 
-SILENT_S_MAX: Final = 1.5 * HEARTBEAT_S  # half a heartbeat late. Its lease would last three times as long
+SILENT_S_MAX: Final = 2.25 * HEARTBEAT_S  # an edge skips one heartbeat when it sends a new description
 POLL_S: Final = 0.2  # an edge reports to only one node, and the others have to ask that
 
 
@@ -68,10 +68,10 @@ async def check_change(call: Call, spec: Service, if_revision: int | None) -> No
 
 def _keep_standby_inactive(call: Call, spec: Service) -> None:
     """Raise Conflict if a service that fails over by promotion would become replicated. Its copies' data differs."""
-    specs = [each.spec for each in call.store.instances(spec.namespace, spec.name).values()]
-    is_on_several_hosts = len({each.agent.lower() for each in specs}) > 1
-    has_standby = any(each.priority > 0 for each in specs)  # a promoted one keeps its priority
-    if is_on_several_hosts and has_standby and not call.flag("force"):
+    records = call.store.instances(spec.namespace, spec.name).values()
+    # A promoted standby keeps its priority. It may be the only instance, because the old primary can return.
+    has_standby = any(each.spec.priority > 0 for each in records)
+    if has_standby and not call.flag("force"):
         raise Conflict(
             f"{spec.name}.{spec.namespace} has a standby, and as replicas all its copies could get calls, which "
             "splits a database's writes. To fail over, use `discovery service promote`; otherwise add --force"

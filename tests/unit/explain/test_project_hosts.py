@@ -207,6 +207,16 @@ async def test_service_with_a_standby_becomes_replicated_only_with_force(two_dat
     assert served(two_databases) == ["h1", "h2"]
 
 
+async def test_service_whose_primary_is_down_becomes_replicated_only_with_force(two_databases):
+    await two_databases.add([with_services(2, "db")], copy("db", 2, priority=1))
+    two_databases.registry.apply(Deregister("shop", "db", "db-1"))
+
+    refusal = await two_databases.text("service", "set", "db.shop", "--replicated", code=1)
+
+    assert "has a standby" in refusal.stderr
+    assert served(two_databases) == []
+
+
 async def test_caller_beside_a_standby_is_told_to_qualify_the_name(two_databases):
     await two_databases.add([with_services(2, "db", "web")], copy("db", 2, priority=1))
 
