@@ -11,8 +11,10 @@ import msgspec
 import pytest
 
 from discovery.containers.model import overlay_files
+from discovery.containers.model.host_roles import HostRoles
 from discovery.feature_levels import FLOOR, HOLDS, LEVEL
 from discovery.network.model.ledger import Ledger
+from discovery.network.process import calls, fences
 from discovery.network.process.main import LEDGER_FILE
 from harness.cluster.frozen import AGENTS, FOLDER, ONCE, SERVICES, differences, site_of
 from harness.cluster.nodes import bearer, free_port
@@ -27,6 +29,9 @@ OVERLAY_FILES = {
     overlay_files.MEMBERSHIP: overlay_files.Membership,
     overlay_files.REPORT: overlay_files.Report,
     overlay_files.SERVICES: overlay_files.Services,
+    overlay_files.ROLES: HostRoles,
+    fences.FILE: fences.BootFence,
+    calls.FILE: calls.Saved,
 }
 
 
@@ -176,7 +181,7 @@ def test_overlay_files_keep_their_content(site):
         decoded = msgspec.json.decode(path.read_bytes(), type=OVERLAY_FILES[path.name])
         old, new = json.loads(path.read_bytes()), json.loads(msgspec.json.encode(decoded))
         old.pop("portless", None)  # it only shortened the quarantine of some addresses
-        for service in old.get("by_address", {}).values():
+        for service in old.get("by_address", {}).values() if site.minor < 12 else ():
             service += ["", False]  # no service had an active host, or led to unready instances
         assert list(differences(old, new, path.name, frozenset())) == []
 

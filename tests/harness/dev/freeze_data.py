@@ -16,34 +16,43 @@ import time
 from pathlib import Path
 from typing import Any, Final
 
-from harness.cluster.frozen import AGENTS, ONCE, SERVICES, Site, site_of
+from harness.cluster.frozen import ONCE, SERVICES, Site, site_of
 from harness.cluster.nodes import Node, bearer
 from harness.waiting import eventually
 
 DAY_S: Final = 86_400
 SAVED_S: Final = 7  # an edge saves its state every 5 s
-# The first minor version with each feature.
-OUTAGE_WRITES: Final = 10
-OVERLAY: Final = 10
 # The overlay needs root and an engine, so the release's own classes write its files.
 OVERLAY_WRITER: Final = """
 from pathlib import Path
 import msgspec
 from discovery.containers.model import overlay_files as files
-from discovery.network.model import ledger
+from discovery.containers.model.host_roles import HostRoles
+from discovery.network.model import access, ledger
+from discovery.network.process import calls, fences
+from discovery.traffic.calls import CallerName, HostCalls, Tally
+from discovery.traffic.projects import CallerGroup, GroupAddress, PrivateContainer
+from discovery.traffic.roles import Project, Roles
 
 own = files.OverlayHost(name="e1", address="192.0.2.9", block="10.210.4.0/24")
 peer = files.OverlayHost(name="n1", address="192.0.2.1", block="10.210.5.0/24")
-assigned, _ = ledger.assign(ledger.Ledger(), {}, {"a" * 64: True, "b" * 64: False}, 0)
-mapped = files.ClusterAddress("2026-01-01T00:00:00Z", assigned.address(own.block, "a" * 64), ("80/tcp",))
+group = CallerGroup("shop", ("shop_default",))
+assigned, _ = ledger.assign(ledger.Ledger(), {}, {"a" * 64: "shop/db/1", access.ledger_id(group): ""}, 0)
+address = assigned.address(own.block, "a" * 64)
+private = PrivateContainer("db", group, ("80/tcp",), ("blog",))
+mapped = files.ClusterAddress("2026-01-01T00:00:00Z", address, ("80/tcp",), (("shop", "db", "a"),), private)
+service = files.BalancedService("shop", "db", {"80/tcp": (files.Backend(address, 1, "a", "e1"),)}, "e1")
+roles = Roles("frozen", 40, True, {"shop": Project(), "blog": Project("n1")}, {"shop/db": "e1"}, ("shop/db",))
+tally = Tally("shop", "db", "80/tcp", CallerName("service", "blog", "web", "blog"), "", 5, {"private": 2}, 9, 8, 1)
 contents = {
     "ledger.json": assigned,
     files.MEMBERSHIP: files.Membership(own, files.OverlayHosts(range="10.210.0.0/16", hosts=(own, peer))),
-    files.REPORT: files.Report(own.block, {"a" * 64: mapped}),
+    files.REPORT: files.Report(own.block, {"a" * 64: mapped}, group_addresses=(GroupAddress(address, group),)),
+    files.SERVICES: files.Services(version=3, revision=40, by_address={"10.210.0.7": service}),
+    files.ROLES: HostRoles(roles, "e1", boot="frozen", doubted=("shop/db",)),
+    fences.FILE: fences.BootFence({"docker": ("172.18.0.0/16",)}, "frozen"),
+    calls.FILE: calls.Saved("frozen", HostCalls("run", 1, tallies={tally.key: tally})),
 }
-if hasattr(files, "SERVICES"):
-    service = files.BalancedService("default", "web", {"80/tcp": (files.Backend(mapped.address, 1, "a", "e1"),)})
-    contents[files.SERVICES] = files.Services(version=3, revision=40, by_address={"10.210.0.7": service})
 Path("overlay").mkdir()
 for name, content in contents.items():
     Path("overlay", name).write_bytes(msgspec.json.encode(content))
@@ -71,6 +80,7 @@ class Writer:
         self._write_instances(part, number)
         self._write_keys_and_tokens(part)
         self._write_consul(part, number)
+        self._write_project(part, number)
 
     def _write_settings(self, part: str, number: int) -> None:
         ports = [{"name": "http", "port": 80}]
@@ -133,6 +143,16 @@ class Writer:
         self.queries += [f"GET /v1/query/best-{part}/execute", f"GET /v1/session/info/{session}"]
         self.queries += [f"A app-{part}.default", f"A ext-{part}.default"]
 
+    def _write_project(self, part: str, number: int) -> None:
+        """Share a project, and give its database an active host and a standby."""
+        self.call("PUT", f"projects/bank-{part}", {})
+        db = f"namespaces/bank-{part}/services/db"
+        for priority, host in enumerate(("primary", "standby")):
+            body = {"address": f"10.6.{number}.{priority + 1}", "host": host, "priority": priority, "ttl": None}
+            self.call("PUT", f"{db}/instances/{host}", body)
+        self.call("PUT", db, {"active_host": "primary"})
+        self.queries += ["GET projects", f"GET {db}", f"GET {db}/instances", f"A db.bank-{part}"]
+
     def cause_snapshot(self) -> None:
         """Write so much that the next start reads the earlier data from a snapshot. It compresses to nothing."""
         for _ in range(18):
@@ -168,19 +188,15 @@ def record_node_and_edge(site: Site) -> dict[str, Any]:
     """Write the directories ``n1`` and ``e1`` and a backup. Part ``a`` is in the snapshot, ``b`` only in the log."""
     node = site.node().start().wait_ready()
     writer = first_writer(site, node)
-    if site.minor >= AGENTS:
-        (site.folder / "services").mkdir()
-        definition = {"service": {"name": "filed", "address": "10.4.0.1", "port": 82}}
-        (site.folder / "services/filed.json").write_text(json.dumps(definition))
+    (site.folder / "services").mkdir()
+    definition = {"service": {"name": "filed", "address": "10.4.0.1", "port": 82}}
+    (site.folder / "services/filed.json").write_text(json.dumps(definition))
     edge = site.edge(node.url).start().wait_ready()
     client = bearer(node.create_token("client", "register:default"))
-    if site.minor >= AGENTS:
-        local = consul_service("local", "local-1", "10.4.0.2")
-        site.call(edge, "PUT", "/v1/agent/service/register", local, headers=client)
+    local = consul_service("local", "local-1", "10.4.0.2")
+    site.call(edge, "PUT", "/v1/agent/service/register", local, headers=client)
     writer.write("a", 1)
     writer.cause_snapshot()
-    if site.minor >= AGENTS:  # refused from 0.12.0 on; in 0.1.0, all Consul IDs are cluster-wide
-        site.request(node, "PUT", "settings", {"consul_ids": "cluster"})
     writer.write("b", 2)
     once = writer.call(*ONCE, headers={"Idempotency-Key": "once"})
     time.sleep(SAVED_S)
@@ -188,20 +204,17 @@ def record_node_and_edge(site: Site) -> dict[str, Any]:
     expected = writer.expected() | {"once": once}
     (site.folder / "backup").write_bytes(site.request(node, "GET", "snapshot").body)
     node.kill()
-    own = ["A local.default", "A filed.default"] if site.minor >= AGENTS else []
-    if site.minor >= OUTAGE_WRITES:
-        time.sleep(3)  # until the edge has noticed the outage
-        late = {"address": edge.host, "ttl": DAY_S}
-        queued = site.request(edge, "PUT", f"{SERVICES}/late/instances/a", late, headers=client, timeout_s=60)
-        assert queued.status == 504, queued.body
-        own.append("A late.default")
-        time.sleep(SAVED_S)
+    time.sleep(3)  # until the edge has noticed the outage
+    late = {"address": edge.host, "ttl": DAY_S}
+    queued = site.request(edge, "PUT", f"{SERVICES}/late/instances/a", late, headers=client, timeout_s=60)
+    assert queued.status == 504, queued.body
+    time.sleep(SAVED_S)
+    own = ["A local.default", "A filed.default", "A late.default"]
     copied = [query for query in writer.queries if not query.startswith("GET") or "namespaces/" in query]
     expected |= {"edge_answers": site.answers(edge, copied), "edge_services": site.answers(edge, own)}
     assert all(expected["edge_services"].values()), expected["edge_services"]
     edge.kill()
-    if site.minor >= OVERLAY:
-        subprocess.run([node.program.with_name("python"), "-c", OVERLAY_WRITER], cwd=site.folder, check=True)  # noqa: S603
+    subprocess.run([node.program.with_name("python"), "-c", OVERLAY_WRITER], cwd=site.folder, check=True)  # noqa: S603
     return expected
 
 
