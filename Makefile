@@ -208,7 +208,7 @@ soak: $(STAMP)
 
 # Packages
 
-dist: $(PACKAGES_STAMP)
+dist: $(RUN_STAMP)
 	@rm -rf dist
 	@$(MAKE) --no-print-directory dist-python dist-chart
 	$(BIN)/python packaging/bundle.py build dist --architectures $(ARCHITECTURES)

@@ -103,6 +103,12 @@ def test_release_gate_names_only_long_tests():
     assert [each for each in selected if not any(test.startswith(each) for test in tests)] == []
 
 
+def test_dist_installs_the_project_in_a_fresh_clone(tmp_path: Path):
+    """The script that builds the package imports it."""
+    recipe = recipe_of("dist", f"VENV={tmp_path}/venv")
+    assert "Installing discovery" in recipe.partition("packaging/bundle.py")[0]
+
+
 def test_long_targets_set_up_only_what_their_files_need():
     assert "install-packages arm64" not in recipe_of("test-long", "PARTS=network")
     assert "dist ARCHITECTURES='amd64 arm64'" in recipe_of("test-long", "PARTS=packages")
