@@ -21,6 +21,7 @@ RELEASES: Final = {
     "0.9.0": "e4b065cfe820fe5953abe3772e98363d9e806f2c",
     "0.10.0": "5856d8c926ac0e9cfe172fc0ada9fd356e4e4597",
     "0.11.0": "4be8610407273eb6e0a36db85ee78ecc700a37e8",
+    "0.12.0": "fc8ab9beb67c7087d1fbe02e543be65bcf54df15",
 }
 PREVIOUS: Final = next(version for version in reversed(RELEASES) if version != __version__)
 """The only release that tests run beside this tree. Of older ones, they have only the data."""

@@ -23,11 +23,7 @@ SOURCES = {
     ("metric",): interfaces.metrics,
 }
 LAST = list(RELEASES)[-1]
-REMOVED = {
-    "response GET /api/v1/agents: agents.network.container_services.has_volume",
-    "command discovery agent",
-    "command discovery overlay add: --no-container-network",
-}
+REMOVED = set()
 """What this version has removed since then. The changelog gives the upgrade step for each."""
 members = cache(interfaces.members)
 
