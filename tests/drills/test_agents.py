@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from harness.cluster.processes import ahead_of_other_tests
 from harness.consul.deployment import NAMES, Deployment, deployment
 from harness.consul.host import Host
 from harness.waiting import eventually
@@ -80,7 +81,8 @@ def test_dead_hosts_lose_only_their_local_services_and_locks(site: Deployment) -
     victims, observer = [site.leader(), site["n4"]], site["n5"]
     surviving_locks = {key for victim in victims for key in add_survivors(victim, observer)}
     before = liveness_revisions(observer)
-    observer.restart_agent(graceful=True)
+    with ahead_of_other_tests():
+        observer.restart_agent(graceful=True)
     for victim in victims:
         victim.kill()
     wait_gone(site, victims, observer, surviving_locks)

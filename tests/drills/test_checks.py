@@ -17,6 +17,7 @@ from discovery import limits
 from discovery.checks import runner
 from harness.cluster.edges import running_edge
 from harness.cluster.nodes import Cluster, Node, running_cluster
+from harness.cluster.processes import ahead_of_other_tests
 from harness.fakes.tcp_server import TcpServer
 from harness.waiting import eventually
 
@@ -159,9 +160,10 @@ def test_edge_runs_checks_of_both_apis_and_its_restart_changes_nothing(tmp_path:
         eventually(lambda: statuses(node) == {"ready": 1})
 
         serial, events = node.serial(), node.request("GET", "events").json()["events"]
-        edge.kill()
-        killed = time.monotonic()
-        edge.start().wait_ready()
+        with ahead_of_other_tests():
+            edge.kill()
+            killed = time.monotonic()
+            edge.restart()
         eventually(lambda: len(target.runners(killed + ttl_s)) == 2, 60, "probes after one TTL")
         assert (node.serial(), node.request("GET", "events").json()["events"]) == (serial, events)
 

@@ -16,6 +16,7 @@ from harness.cluster.cli import run_cli
 from harness.cluster.edges import Edge, running_edge
 from harness.cluster.link import Link
 from harness.cluster.nodes import Node, running_cluster
+from harness.cluster.processes import ahead_of_other_tests
 from harness.cluster.requirements import PROGRAM
 from harness.cluster.secured import secured_cluster
 from harness.waiting import eventually
@@ -132,8 +133,9 @@ def test_only_the_command_in_the_file_runs(agent: Node, files: Path, tmp_path: P
         return next(int(check["ModifyIndex"]) for check in checks if check["CheckID"] == "c")
 
     index, count = modify_index(), len(runs.read_text())
-    agent.terminate()
-    agent.start().wait_ready()
+    with ahead_of_other_tests():
+        agent.terminate()
+        agent.restart()
     eventually(lambda: len(runs.read_text()) > count + 2)
     assert modify_index() == index, "the restart changed the check"
     assert "never run" in listed(agent, "checks")["other"]["Output"]

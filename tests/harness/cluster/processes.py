@@ -1,4 +1,4 @@
-"""Inspect and stop processes, using ``/proc``."""
+"""Inspect, stop and schedule processes, using ``/proc``."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import os
 import signal
 import time
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 _BUSY_SAMPLES = 50
@@ -75,3 +75,28 @@ def freeze(pid: int) -> None:
 def traced(pid: int) -> bool:
     """Return whether a tracer has attached to all threads of a process; it does so one by one. Raises OSError."""
     return all("TracerPid:\t0" not in (task / "status").read_text() for task in Path(f"/proc/{pid}/task").iterdir())
+
+
+@contextlib.contextmanager
+def ahead_of_other_tests() -> Iterator[None]:
+    """Run this process and its descendants before all others, for a step that must meet a deadline of the product.
+
+    An edge must restart before its lease expires, for example, but parallel tests can slow its start tenfold.
+    ``nice`` does not help: Linux divides the cores among sessions first, and each process of a daemon has its own.
+    Without the right to real-time scheduling, the step runs as usual.
+    """
+    _schedule(os.SCHED_RR)
+    try:
+        yield
+    finally:
+        _schedule(os.SCHED_OTHER)
+
+
+def _schedule(policy: int) -> None:
+    """Set the policy of all threads of this process and its descendants. New ones inherit it."""
+    priority = os.sched_param(os.sched_get_priority_min(policy))
+    for pid in (os.getpid(), *descendants(os.getpid())):
+        with contextlib.suppress(OSError):  # the process has exited
+            for thread in Path(f"/proc/{pid}/task").iterdir():
+                with contextlib.suppress(ProcessLookupError, PermissionError):
+                    os.sched_setscheduler(int(thread.name), policy, priority)
