@@ -31,6 +31,7 @@ from discovery.api.dispatch import Dispatcher
 from discovery.api.eureka import listing
 from discovery.api.eureka import routes as eureka
 from discovery.raft.driver import Driver
+from discovery.registry import readiness
 from harness.bench import call_counts
 
 OTHERS: Final = 100  # instances at first
@@ -285,6 +286,7 @@ def main() -> None:
         low_limits,
         short_delta,
         mock.patch.object(limits, "READ_TURN_S_MAX", 60),  # on a slow host, a read would pause more often
+        mock.patch.object(readiness, "CACHE_S", 0),  # otherwise only a slow read would pay for a new status
     ):
         print(json.dumps(uvloop.run(_counts(folder)), indent=1))
 
