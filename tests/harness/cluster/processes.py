@@ -95,8 +95,17 @@ def ahead_of_other_tests() -> Iterator[None]:
 def _schedule(policy: int) -> None:
     """Set the policy of all threads of this process and its descendants. New ones inherit it."""
     priority = os.sched_param(os.sched_get_priority_min(policy))
+    done: set[int] = set()
+    while threads := _own_threads() - done:  # repeat for those that started meanwhile, with the old policy
+        for thread in threads:
+            with contextlib.suppress(ProcessLookupError, PermissionError):
+                os.sched_setscheduler(thread, policy, priority)
+        done |= threads
+
+
+def _own_threads() -> set[int]:
+    threads = set()
     for pid in (os.getpid(), *descendants(os.getpid())):
         with contextlib.suppress(OSError):  # the process has exited
-            for thread in Path(f"/proc/{pid}/task").iterdir():
-                with contextlib.suppress(ProcessLookupError, PermissionError):
-                    os.sched_setscheduler(int(thread.name), policy, priority)
+            threads |= {int(thread.name) for thread in Path(f"/proc/{pid}/task").iterdir()}
+    return threads
