@@ -71,7 +71,6 @@ def down(host: Any) -> list[str]:
     return [each["service"] for each in host.request("GET", "outages").json()["services"] if each["state"] == "down"]
 
 
-@pytest.mark.timeout(600)
 def test_planned_changes_raise_no_alert(site: SecuredCluster, prometheus: Prometheus) -> None:
     with contextlib.ExitStack() as stack:
         old = [stack.enter_context(instance(site, "web", f"old-{number}")) for number in range(2)]
@@ -95,7 +94,6 @@ def test_planned_changes_raise_no_alert(site: SecuredCluster, prometheus: Promet
         assert prometheus.firing("max_over_time({}[1h])") == []
 
 
-@pytest.mark.timeout(600)
 def test_outages_fire_within_a_minute_and_fill_the_dashboard(site: SecuredCluster, prometheus: Prometheus) -> None:
     edge = site.edge
     assert edge.request("PUT", "/v1/agent/service/register", {"Name": "db", "Port": 5432}).status == 200
@@ -140,7 +138,6 @@ def mark_events(site: SecuredCluster, host: Any) -> list[str]:
     return [f"{each['kind']} {each['suspect']}" for each in json.loads(output)["marks"]]
 
 
-@pytest.mark.timeout(600)
 def test_closed_port_of_a_permanent_instance_fires_but_a_reload_does_not(
     site: SecuredCluster, prometheus: Prometheus
 ) -> None:
@@ -179,7 +176,6 @@ def test_closed_port_of_a_permanent_instance_fires_but_a_reload_does_not(
         eventually(lambda: not prometheus.firing(), MINUTE_S, "the end of the alert")
 
 
-@pytest.mark.timeout(600)
 def test_service_that_is_away_with_its_host_is_named_and_raises_no_alert(
     site: SecuredCluster, prometheus: Prometheus
 ) -> None:

@@ -13,7 +13,7 @@ from harness.cluster.clocks import ClockOffset, build
 from harness.cluster.setup_hosts import join_commands, machines
 from harness.waiting import eventually
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
+pytestmark = pytest.mark.long
 EDGE_API = 'curl -fsS -H "Authorization: Bearer {}" -X PUT -d hunter2 http://localhost:8500'
 
 

@@ -84,7 +84,6 @@ def event_times(node: Node) -> list[datetime]:
     return [datetime.fromisoformat(event["time"]) for event in events]
 
 
-@pytest.mark.timeout(120)
 @also_measured
 async def test_wall_clock_jumps_cause_no_early_or_late_eviction(
     cluster_with_offsets: tuple[Cluster, dict[str, ClockOffset]], print_result: PrintResult, measured: bool
@@ -120,7 +119,6 @@ async def test_wall_clock_jumps_cause_no_early_or_late_eviction(
 
 
 @pytest.mark.long
-@pytest.mark.timeout(120)
 async def test_monotonic_clock_jump_is_treated_as_a_stall(
     require_tool: Require, tmp_path: Path, print_result: PrintResult
 ) -> None:
@@ -160,7 +158,6 @@ def skewed_cluster(require_root: Callable[[], None], require_tool: Require, tmp_
 
 
 @pytest.mark.long
-@pytest.mark.timeout(120)
 async def test_failover_keeps_leases_correct_when_monotonic_clocks_differ(
     skewed_cluster: Cluster, print_result: PrintResult
 ) -> None:

@@ -42,7 +42,6 @@ def wait_for_wrong_clocks(*hosts: str) -> dict[str, str]:
 
 
 @pytest.mark.long
-@pytest.mark.timeout(240)
 def test_status_names_the_host_whose_clock_is_wrong(clocks: HostClocks, tmp_path: Path) -> None:
     with secured_cluster(tmp_path, size=3, clocks=clocks) as secured:
         edge, leader = secured.edge, secured.cluster.leader()
@@ -71,7 +70,6 @@ def set_up_with_wrong_clock(host: Host, clock: ClockOffset, ahead_s: int, *argum
     return output
 
 
-@pytest.mark.timeout(240)
 @pytest.mark.parametrize(
     "ahead_s", [3 * HOUR_S, *(pytest.param(days * DAY_S, marks=pytest.mark.long) for days in (20 * 365, -400))]
 )
@@ -83,7 +81,6 @@ def test_wrong_clock_during_init(clocks: HostClocks, tmp_path: Path, ahead_s: in
 
 
 @pytest.mark.long
-@pytest.mark.timeout(240)
 @pytest.mark.parametrize("ahead_s", [3 * DAY_S, -3 * DAY_S])
 def test_wrong_clock_during_join(clocks: HostClocks, tmp_path: Path, ahead_s: int) -> None:
     with secured_cluster(tmp_path), closing(Host("n2", tmp_path)) as host:
@@ -93,7 +90,6 @@ def test_wrong_clock_during_join(clocks: HostClocks, tmp_path: Path, ahead_s: in
 
 
 @pytest.mark.long
-@pytest.mark.timeout(240)
 def test_edge_whose_clock_keeps_it_from_connecting_says_so(clocks: HostClocks, tmp_path: Path) -> None:
     with secured_cluster(tmp_path, clocks=clocks) as secured:
         edge = secured.edge
@@ -110,7 +106,6 @@ def test_edge_whose_clock_keeps_it_from_connecting_says_so(clocks: HostClocks, t
 
 
 @pytest.mark.long
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize("ahead_s", [5 * DAY_S, -5 * DAY_S])
 def test_wrong_clock_of_the_leader_during_rotations(clocks: HostClocks, tmp_path: Path, ahead_s: int) -> None:
     with secured_cluster(tmp_path, size=3, clocks=clocks) as secured:

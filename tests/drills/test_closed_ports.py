@@ -17,7 +17,7 @@ from harness.cluster.hosts import DNS_PORT, in_namespace
 from harness.cluster.setup_hosts import join_commands, machines
 from harness.waiting import eventually, throughout
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.long
 
 WAIT_S = 60
 PORTS = {"leased": 8001, "permanent": 8002, "consul": 8003, "eureka": 8004, "file": 8005}

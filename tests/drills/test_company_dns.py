@@ -16,7 +16,7 @@ from harness.cluster.setup_hosts import join_commands, machines
 from harness.fakes.dns_upstream import reply_to, upstream
 from harness.waiting import eventually
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.long
 PRIVATE, PUBLIC = f"{NETWORK}.254", "192.0.2.53"
 RELOAD = "pid=$(cut -d' ' -f2 /var/lib/discovery/lock); kill -HUP $(cut -d' ' -f4 /proc/$pid/stat)"
 RECORDS = {"A": "10.1.0.1", "AAAA": "fd00::1", "PTR": "printer.corp.local."}

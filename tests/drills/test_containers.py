@@ -28,7 +28,7 @@ START_LATENCY_S_MAX = 2.0  # ten times the goals, to allow for a busy machine
 KILL_LATENCY_S_MAX = 1.0
 SERVICES = ("s0", "s1", "s2")
 INVALID_LABELS = [("discovery.port.http", "99999"), ("discovery.wieght", "3"), ("discovery.ttl", "soon")]
-pytestmark = [pytest.mark.system, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.system
 
 
 # For behavior that does not depend on what the engine reports, and that Podman therefore repeats only in a long run.

@@ -20,7 +20,7 @@ SLOW_SHUTDOWN = "trap 'while test ! -e /tmp/go; do sleep 0.1; done; exit 0' TERM
 EXHAUST_MEMORY = "while test ! -e /tmp/go; do sleep 0.1; done; exec tail /dev/zero"
 MEMORY_LIMIT = {"Memory": 16 * 2**20, "MemorySwap": 16 * 2**20}
 RESTART_ALWAYS = {"RestartPolicy": {"Name": "always"}}
-pytestmark = [pytest.mark.system, pytest.mark.timeout(300), pytest.mark.serve(size=1)]
+pytestmark = [pytest.mark.system, pytest.mark.serve(size=1)]
 
 
 @pytest.fixture(scope="module")

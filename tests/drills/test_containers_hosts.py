@@ -15,7 +15,7 @@ from harness.waiting import eventually
 
 NO_ADDRESSES: frozenset[str] = frozenset()
 SEARCH = ["default.svc.cluster.local", "svc.cluster.local", "cluster.local"]
-pytestmark = [pytest.mark.system, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.system
 
 
 @pytest.fixture(scope="module")

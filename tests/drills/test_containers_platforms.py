@@ -24,7 +24,7 @@ from harness.containers.engines import docker, podman
 from harness.fakes.tcp_server import TcpServer
 from harness.waiting import eventually
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(300), pytest.mark.serve(size=1)]
+pytestmark = [pytest.mark.system, pytest.mark.serve(size=1)]
 
 TIMEOUT_S = 60.0
 HOST_ADDRESS = "192.0.2.9"

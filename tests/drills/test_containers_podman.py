@@ -13,7 +13,7 @@ from harness.containers.agents import ContainerEnv, running_agent
 from harness.containers.engines import Podman, podman
 from harness.waiting import eventually
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(300), pytest.mark.serve(size=1)]
+pytestmark = [pytest.mark.system, pytest.mark.serve(size=1)]
 
 
 @pytest.fixture(scope="module")

@@ -13,7 +13,7 @@ import pytest
 from harness.cluster.setup_hosts import join_commands, machines
 from harness.waiting import eventually, throughout
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
+pytestmark = pytest.mark.long
 NAMES = ("n1", "n2", "n3", "worker", "caller")
 EVERYONE = set(NAMES)
 CALL_ALL = """

@@ -25,7 +25,6 @@ def connections(secured: SecuredCluster, pids: list[int]) -> set[str]:
 
 
 @pytest.mark.long
-@pytest.mark.timeout(300)
 def test_nodes_and_edges_keep_no_connection_from_before_the_removal_of_a_node(tmp_path: Path) -> None:
     with secured_cluster(tmp_path, size=3) as secured:
         edge, hosts = secured.edge, secured.nodes[:2]

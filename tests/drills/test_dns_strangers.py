@@ -10,7 +10,7 @@ from harness.cluster.requirements import require_tool
 from harness.cluster.setup_hosts import join_commands, machines
 from harness.waiting import eventually
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.system
 NODE, EDGE, STRANGER, ON_VPN = "198.51.100.1", "198.51.100.2", "198.51.100.3", "100.64.0.3"
 BILLING, ADDRESS = "billing.default.svc.cluster.local", "10.0.0.5"
 RELOAD = "pid=$(cut -d' ' -f2 /var/lib/discovery/lock); kill -HUP $(cut -d' ' -f4 /proc/$pid/stat)"

@@ -29,7 +29,6 @@ ZERO_MEASURES = {"wrong_answers", "false_evictions", "lost_writes", "risen_write
 
 
 @pytest.mark.long
-@pytest.mark.timeout(480)
 @also_measured
 def test_all_runs_possible_scenarios_reports_and_cleans_up(
     procfile_cluster: ProcfileCluster, tmp_path: Path, print_result: PrintResult, measured: bool

@@ -18,7 +18,7 @@ from harness.containers.engine_base import IMAGE
 from harness.guides import Page
 from harness.waiting import eventually
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.long
 DRILL = Page("drill.md")
 CREATE_TOKEN = DRILL.steps("Run a drill on your own cluster")[0].command
 

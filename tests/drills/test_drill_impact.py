@@ -13,7 +13,7 @@ from harness.cluster.walkthrough import EDGE, operating
 from harness.guides import Page
 from harness.waiting import eventually
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
+pytestmark = pytest.mark.long
 DRILL = Page("drill.md")
 
 

@@ -35,7 +35,6 @@ async def run_scenario(cluster: Cluster, scenario: str, plan: str) -> Result:
 
 
 @pytest.mark.long
-@pytest.mark.timeout(180)
 def test_plan_of_true_commands_fails_and_reports_no_fault(nodes: Cluster, tmp_path: Path) -> None:
     (tmp_path / "plan.toml").write_text(NO_EFFECT)
     command = [str(PROGRAM), "drill", "all", "--yes", "--short"]

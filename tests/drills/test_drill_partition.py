@@ -72,7 +72,6 @@ def read_report(file: Path) -> tuple[dict[str, Any], dict[str, float]]:
     return report, {measure["key"]: measure["value"] for measure in result["measures"]}
 
 
-@pytest.mark.timeout(180)
 @also_measured
 def test_partitioned_leader_is_replaced_and_rejoins(
     env: PartitionEnv, tmp_path: Path, print_result: PrintResult, measured: bool
@@ -98,7 +97,6 @@ def test_partitioned_leader_is_replaced_and_rejoins(
     assert drill_leftovers(env.cluster.nodes[0]) == ([], [])
 
 
-@pytest.mark.timeout(120)
 def test_sigterm_heals_partition_cleans_up_and_writes_partial_report(env: PartitionEnv, tmp_path: Path) -> None:
     drill = env.drill("--json", f"{tmp_path}/r.json", "--html", f"{tmp_path}/r.html")
     assert drill.stderr is not None

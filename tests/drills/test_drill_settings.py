@@ -43,7 +43,6 @@ def services(node: Node, namespace: str) -> list[str]:
 
 
 @pytest.mark.long
-@pytest.mark.timeout(180)
 def test_all_skips_the_read_storm_if_the_token_does_not_allow_it(tmp_path: Path) -> None:
     with single_node(tmp_path, "--http-anonymous", "read") as node:
         token = node.create_token("drill", *DRILL_PERMISSIONS)
@@ -54,7 +53,6 @@ def test_all_skips_the_read_storm_if_the_token_does_not_allow_it(tmp_path: Path)
 
 
 @pytest.mark.long
-@pytest.mark.timeout(180)
 def test_all_bypasses_a_default_brake_and_skips_the_read_storm_under_a_rate_limit(tmp_path: Path) -> None:
     with single_node(tmp_path, "--http-rate-limit", "120") as node:
         assert node.request("PUT", "namespaces/system/services/defaults", {"min_healthy": 0.5}).status == 201

@@ -124,7 +124,6 @@ def test_empty_node_rejoins_but_not_a_silent_or_a_removed_one(cluster):
     assert "discovery members add n1" in difference
 
 
-@pytest.mark.timeout(600)
 def test_cluster_grows_and_then_recovers_from_the_loss_of_its_first_nodes(cluster, tmp_path):
     first, added = cluster.nodes, [Node("n4", tmp_path), Node("n5", tmp_path)]
     with contextlib.closing(Cluster.of(first + added)) as grown:

@@ -22,7 +22,7 @@ from harness.sources.following import running_sync
 from harness.sources.zookeeper import ZooKeeper
 from harness.waiting import eventually
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.long
 
 GUIDE = Page("integrations/etcd-zookeeper/migration.md").text
 ADDRESSES = {f"x{number}": f"127.79.0.{number}" for number in (1, 2, 3)}

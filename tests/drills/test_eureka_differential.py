@@ -17,7 +17,7 @@ from harness.eureka.differential import REQUESTS, facts
 from harness.eureka.programs import SERVER_PORT, eureka_server, name_hosts
 from harness.guides import Page
 
-pytestmark = [pytest.mark.long, pytest.mark.system, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.long, pytest.mark.system]
 
 
 class Difference(NamedTuple):

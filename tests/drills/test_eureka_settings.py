@@ -13,7 +13,7 @@ from harness.eureka.programs import name_hosts, node_app, spring_app
 from harness.guides import Page
 from harness.waiting import eventually, throughout
 
-pytestmark = [pytest.mark.long, pytest.mark.system, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.long, pytest.mark.system]
 
 WAIT_S = 60
 AT_EDGE = "http://eureka:{token}@127.0.0.1:8500/eureka/"

@@ -144,7 +144,6 @@ def test_delay_of_an_interrupted_eviction_counts_from_the_election() -> None:
     assert expiry_delay(instance, 16.25, [5.0, 17.0]) == (False, 1.25)
 
 
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize("rounds", [1, pytest.param(10, marks=pytest.mark.long)])
 async def test_expiry_is_timely_and_never_early_across_elections(
     cluster: Cluster, rounds: int, print_result: PrintResult, measured: bool

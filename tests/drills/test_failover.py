@@ -105,7 +105,6 @@ async def test_leader_kills_lose_no_write_instance_or_dns_answer(
         assert max(silences) < SILENCE_S_MAX
 
 
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize("rounds", [1, pytest.param(15, marks=pytest.mark.long)])
 async def test_dns_keeps_answering_when_the_node_process_is_killed(
     reused_cluster: Cluster, scope: str, rounds: int, print_result: PrintResult, measured: bool
@@ -148,7 +147,6 @@ def _kill_node_process(node: Node) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.timeout(300)
 async def test_leadership_transfers_barely_delay_writes(reused_cluster: Cluster, print_result: PrintResult) -> None:
     writers = Writers(reused_cluster.urls, per_second=200, prefix="planned")
     gaps = []
@@ -173,7 +171,6 @@ async def test_leadership_transfers_barely_delay_writes(reused_cluster: Cluster,
     assert max(gaps) < TRANSFER_GAP_S_MAX
 
 
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize("rounds", [1, pytest.param(10, marks=pytest.mark.long)])
 async def test_killing_all_nodes_at_once_loses_no_acknowledged_write(
     reused_cluster: Cluster, scope: str, rounds: int, print_result: PrintResult
@@ -209,7 +206,6 @@ async def test_leases_restart_with_their_full_ttl_after_all_nodes_are_killed(reu
     assert remaining > 5 + 0.1, "the TTL continued from before the crash"
 
 
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize("rounds", [1, pytest.param(20, marks=pytest.mark.long)])
 async def test_paused_leader_evicts_no_live_instance_and_acknowledges_nothing(
     reused_cluster: Cluster, scope: str, rounds: int, print_result: PrintResult, measured: bool

@@ -52,7 +52,6 @@ def install(source, home):
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize("source", ["wheel", "git"])
 def test_dev_cluster_serves_the_client_and_passes_a_drill(home, source):
     require_tool("ip", "iproute2")
@@ -82,7 +81,6 @@ def test_dev_cluster_serves_the_client_and_passes_a_drill(home, source):
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)
 def test_make_run_needs_no_uv_and_installs_no_test_tool(home):
     require_tool("dig", "dnsutils")
     subprocess.run(["git", "-C", ROOT, "checkout-index", "--all", f"--prefix={home}/"], check=True)

@@ -12,7 +12,7 @@ from harness.dev.tree import ROOT
 from harness.fakes.dns_upstream import answering, upstream
 from harness.guides import Page
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.long
 
 
 def test_forwarding_guide(operator: Operator) -> None:

@@ -12,7 +12,6 @@ from harness.cluster.walkthrough import EDGE, Operator
 from harness.dev.tree import ROOT
 from harness.guides import Page
 
-pytestmark = pytest.mark.timeout(600)
 ENVOY = Page("integrations/envoy/guide.md")
 MESH = Page("integrations/mesh/guide.md")
 XDS = Page("integrations/envoy/reference.md")

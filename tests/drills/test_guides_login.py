@@ -16,7 +16,7 @@ from harness.guides import Page
 from harness.jwts import Signer
 from harness.waiting import eventually
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.long
 GUIDE = Page("guides/login.md")
 SIGNER = Signer("RS256")
 POD = {

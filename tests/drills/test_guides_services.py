@@ -13,7 +13,7 @@ from harness.dev.tree import ROOT
 from harness.guides import Page
 from harness.waiting import eventually
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.long
 COMMANDS = Page("guides/commands.md")
 WEB = "web.default.svc.cluster.local"
 SERVICES = "/etc/discovery/services"

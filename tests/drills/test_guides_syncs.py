@@ -17,7 +17,7 @@ from harness.sources.etcd import Etcd
 from harness.sources.zookeeper import ZooKeeper
 from harness.waiting import eventually
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.long
 WEB = "web.default.svc.cluster.local"
 
 

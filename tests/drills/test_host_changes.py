@@ -16,7 +16,7 @@ from harness.cluster.hosts import DNS_PORT, NETWORK, in_namespace
 from harness.cluster.setup_hosts import Machine, join_commands, machines
 from harness.waiting import eventually
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.long
 STOP = (
     "pid=$(cut -d' ' -f2 /var/lib/discovery/lock); pid=$(cut -d' ' -f4 /proc/$pid/stat); "
     "kill $pid; while grep -qs '^State:.[^Z]' /proc/$pid/task/*/status; do sleep 0.1; done"

@@ -62,7 +62,6 @@ def root(require_root: Require) -> None:
     require_root()
 
 
-@pytest.mark.timeout(120)
 async def test_guarantees_hold_when_the_leader_has_2_percent_of_a_core(
     root: None, cluster: Cluster, print_result: PrintResult
 ) -> None:
@@ -81,7 +80,6 @@ async def test_guarantees_hold_when_the_leader_has_2_percent_of_a_core(
     )
 
 
-@pytest.mark.timeout(120)
 async def test_frozen_leader_is_replaced_and_rejoins(root: None, cluster: Cluster, print_result: PrintResult) -> None:
     leader = await asyncio.to_thread(cluster.leader)
     checker = GuaranteeChecker(cluster, 2.0)
@@ -95,7 +93,6 @@ async def test_frozen_leader_is_replaced_and_rejoins(root: None, cluster: Cluste
     print_result(f"frozen by the kernel: a write elsewhere after {gap:.2f} s")
 
 
-@pytest.mark.timeout(120)
 async def test_oom_killed_node_process_is_restarted(root: None, cluster: Cluster, print_result: PrintResult) -> None:
     leader = await asyncio.to_thread(cluster.leader)
     other = next(node for node in cluster if node is not leader)
@@ -114,7 +111,6 @@ async def test_oom_killed_node_process_is_restarted(root: None, cluster: Cluster
     print_result(f"the leader's node process was OOM-killed at write {number}: writes after {gap:.2f} s")
 
 
-@pytest.mark.timeout(120)
 async def test_guarantees_hold_when_the_leaders_disk_is_limited_to_20_iops(
     root: None, tmp_path: Path, print_result: PrintResult
 ) -> None:

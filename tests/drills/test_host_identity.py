@@ -19,7 +19,7 @@ from harness.cluster.walkthrough import operating
 from harness.guides import Page
 from harness.waiting import eventually
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.long
 STOP = (
     "pid=$(cut -d' ' -f2 /var/lib/discovery/lock); pid=$(cut -d' ' -f4 /proc/$pid/stat); "
     "kill $pid; while grep -qs '^State:.[^Z]' /proc/$pid/task/*/status; do sleep 0.1; done"

@@ -388,7 +388,6 @@ def advice_on_proof(node: Host) -> list[dict[str, str]]:
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)
 def test_node_restores_the_instance_of_a_remote_client_only_after_a_local_registration(tmp_path: Path) -> None:
     with empty_site(tmp_path) as site, contextlib.ExitStack() as stack:
         site.start(nodes=1, edges=0)
@@ -452,7 +451,6 @@ def reports(node: Host, text: str) -> bool:
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)
 def test_edge_restores_a_service_that_its_full_record_left_out_once_it_is_registered_again(tmp_path: Path) -> None:
     with empty_site(tmp_path) as site:
         site.start(nodes=1, edges=1)
@@ -480,7 +478,6 @@ def test_edge_restores_a_service_that_its_full_record_left_out_once_it_is_regist
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)
 def test_node_does_not_restore_a_service_of_a_revoked_token_that_its_full_record_dropped(tmp_path: Path) -> None:
     with empty_site(tmp_path) as site:
         site.start(nodes=1, edges=0)

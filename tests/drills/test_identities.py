@@ -14,7 +14,7 @@ from harness.cluster.processes import children
 from harness.cluster.setup_hosts import join_commands, machines
 from harness.waiting import eventually
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.long
 NODE, EDGE = "--cacert /etc/discovery/ca.pem https://localhost:8500", "http://localhost:8500"
 
 

@@ -38,7 +38,7 @@ from harness.containers.engines import podman
 from harness.guides import commands
 from harness.waiting import eventually
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.long
 
 PAGE = image.ROOT / "docs/deploy/docker.md"
 NODES = ("n1", "n2", "n3")

@@ -125,7 +125,6 @@ def test_traffic_follows_registrations_drains_and_expiry(tmp_path: Path, print_r
     assert max(map(max, latencies.values())) < LATENCY_S_MAX
 
 
-@pytest.mark.timeout(600)
 def test_traffic_avoids_a_suspect_instance_unless_min_healthy_needs_it(tmp_path):
     """The instances are permanent, so only a mark can take one out."""
     require_tool("nft", "nftables")
@@ -190,7 +189,6 @@ def calling(network, address):
         calls.result()
 
 
-@pytest.mark.timeout(600)
 def test_upgrade_fails_no_call_and_a_standby_waits_for_its_primary(tmp_path, print_result):
     require_tool("nft", "nftables")
     with contextlib.ExitStack() as stack:

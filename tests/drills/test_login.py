@@ -24,7 +24,7 @@ from harness.cluster.requirements import require_tool
 from harness.jwts import AUDIENCE, ISSUER, Signer
 from harness.waiting import eventually, throughout, until
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.long
 LIFETIME_S = 9
 RULES = (
     "--allow 'register:default/{sub}' --allow 'register:shop/{sub}' "

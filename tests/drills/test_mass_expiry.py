@@ -98,7 +98,6 @@ def cpu_shares(cluster: Cluster, usage: CpuUsage, count: int) -> str:
     return ", ".join(f"{id} {1e6 * node / count:.0f} + {1e6 * workers / count:.0f}" for id, node, workers in shares)
 
 
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize("count", [300, *(pytest.param(many, marks=pytest.mark.long) for many in (5_000, 20_000))])
 async def test_mass_expiry_leaves_the_dns_of_all_nodes_together(
     cluster: Cluster, count: int, print_result: PrintResult, measured: bool

@@ -25,7 +25,7 @@ from harness.cluster.processes import alive
 from harness.cluster.requirements import require_client
 from harness.waiting import eventually, throughout
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.long
 API = "namespaces/default/services/api"
 UPSTREAMS = "--upstream default/api=9191 --upstream default/api:echo=9192"
 

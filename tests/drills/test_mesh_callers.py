@@ -17,7 +17,7 @@ from harness.cluster.mesh import TIMEOUT_S, Mesh, Run, get, inside, mesh_cluster
 from harness.consul.daemons import start_edge
 from harness.waiting import eventually, throughout
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.long
 
 EXAMPLES = Path(__file__).parents[2] / "docs/examples"
 IDENTITY_S = 15

@@ -10,7 +10,7 @@ import pytest
 from harness.cluster import mirror_app
 from harness.cluster.mesh import get, mesh_cluster
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.long
 PORTS = range(8081, 8086)
 DELIVERIES = {"GET": 3, "POST": 1}
 

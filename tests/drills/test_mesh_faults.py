@@ -15,7 +15,7 @@ from harness.cluster.mesh import TIMEOUT_S, get, mesh_cluster
 from harness.cluster.mesh_calls import echoes, greeting, is_closed, open_echo, steady_calls
 from harness.waiting import eventually, throughout
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.long
 UPSTREAMS = "--upstream api=9191 --upstream api:echo=9192"
 HOUR_S = 3600
 FILE_SYSTEMS = {

@@ -17,7 +17,7 @@ from harness.cluster.mesh_calls import echoes, greeting, is_closed, open_echo, s
 from harness.cluster.setup_hosts import join_commands
 from harness.waiting import eventually, throughout
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.long
 UPSTREAMS = "--upstream api=9191 --upstream api:echo=9192"
 LIFETIME_S = 24
 

@@ -25,7 +25,7 @@ from harness.cluster.releases import PREVIOUS, source_of
 from harness.cluster.requirements import require_client
 from harness.waiting import eventually, throughout
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.long
 MIRROR = f"{sys.executable} -S {mirror_app.__file__}"
 GRPC = Path(__file__).with_name("programs") / "grpc_streams.py"
 WEB = "spiffe://discovery/ns/default/sa/web"

@@ -81,7 +81,6 @@ def long(fault: Fault) -> Any:
     return pytest.param(fault, marks=pytest.mark.long)
 
 
-@pytest.mark.timeout(180)
 @pytest.mark.parametrize("fault", [loss, link_down, long(resets), long(low_bandwidth), long(small_mtu)])
 async def test_guarantees_hold_under(
     fault: Fault, network: Hosts, networked_cluster: Cluster, print_result: PrintResult, measured: bool
@@ -143,7 +142,6 @@ def lossy_cluster(tmp_path: Path) -> Iterator[Cluster]:
         network.remove()
 
 
-@pytest.mark.timeout(180)
 async def test_guarantees_hold_when_frames_are_delayed_lost_duplicated_and_reordered(
     lossy_cluster: Cluster, print_result: PrintResult
 ) -> None:

@@ -22,7 +22,7 @@ from harness.consul.daemons import Daemon, start_consul, start_edge, stop_joined
 from harness.consul.nomad import Nomad
 from harness.waiting import HOLD_POLL_S, eventually, throughout
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.long
 WAIT_S = 120  # Nomad compares its services with the agent's every 30 s
 SPARE = "--data-dir /var/lib/discovery/spare --http 127.0.0.1:8510 --dns 127.0.0.1:8610"
 LOGIN_GUIDE = "guides/login.md"

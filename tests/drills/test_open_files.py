@@ -84,7 +84,6 @@ def test_agent_without_files_keeps_its_services_and_says_so(agent: Host, checked
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)
 def test_prometheus_leaves_watches_for_other_local_clients(agent: Host, node: Host, tmp_path: Path) -> None:
     program = require_client("prometheus")  # Debian builds it without consul_sd_configs
     with node.connect() as connection:

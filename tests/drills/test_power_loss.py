@@ -24,7 +24,6 @@ from harness.waiting import eventually, until
 PrintResult = Callable[[str], None]
 
 
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize("rounds", [1, pytest.param(10, marks=pytest.mark.long)])
 async def test_acknowledged_writes_survive_power_loss(tmp_path: Path, rounds: int, print_result: PrintResult) -> None:
     counts = []

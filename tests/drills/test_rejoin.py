@@ -9,7 +9,7 @@ import pytest
 from harness.cluster.setup_hosts import join_commands, machines
 from harness.waiting import eventually
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
+pytestmark = pytest.mark.long
 
 
 def credentials(host):

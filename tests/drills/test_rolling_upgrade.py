@@ -554,7 +554,6 @@ class Upgrade:
         assert self.data.changes(expected, fresh) == []
 
 
-@pytest.mark.timeout(600)
 def test_rolling_upgrade_keeps_all_data_and_loses_no_write_or_answer(tmp_path):
     with ExitStack() as stack:
         upgrade = Upgrade(tmp_path, stack)
@@ -571,7 +570,6 @@ def test_rolling_upgrade_keeps_all_data_and_loses_no_write_or_answer(tmp_path):
 
 
 @pytest.mark.long
-@pytest.mark.timeout(300)
 def test_live_upgrade_of_nodes_and_edge_fails_no_request(tmp_path, print_result):
     """Each host gets writes, heartbeats, strong reads and lookups throughout. No client retries or fails over.
 

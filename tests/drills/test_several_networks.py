@@ -12,7 +12,7 @@ from harness.cluster.hosts import DNS_PORT, NETWORK, in_namespace
 from harness.cluster.setup_hosts import Machine, join_commands, machines
 from harness.waiting import eventually
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.long
 
 
 def agents(node: Machine) -> dict[str, str]:

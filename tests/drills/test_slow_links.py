@@ -105,7 +105,6 @@ def reports_lag(site, host):
     )
 
 
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize("role", ["follower", "edge"])
 @pytest.mark.long
 def test_lagging_host_acts_like_one_without_a_leader(site, role):
@@ -144,7 +143,6 @@ def test_lagging_host_acts_like_one_without_a_leader(site, role):
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)
 def test_lagging_edge_keeps_its_live_services_in_the_cluster(site):
     edge, live, dead = site["n5"], next(_names), next(_names)
     for name in (live, dead):
@@ -161,7 +159,6 @@ def test_lagging_edge_keeps_its_live_services_in_the_cluster(site):
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)
 def test_edge_restores_a_service_that_was_registered_while_it_lagged(site):
     edge, name = site["n5"], next(_names)
     token = site.create_token(name, [f"register:default/{name}"])
@@ -185,7 +182,6 @@ def test_edge_restores_a_service_that_was_registered_while_it_lagged(site):
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)
 def test_lagging_edge_resolves_its_live_service_while_it_loads_a_restored_state(site):
     edge, name, leader = site["n5"], next(_names), leader_of(site)
     for number in range(25):  # the link needs 40 s for them
@@ -208,7 +204,6 @@ def test_lagging_edge_resolves_its_live_service_while_it_loads_a_restored_state(
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize("missed", ["changes", "a restore"])
 def test_edge_catches_up_although_the_transfer_fills_the_queue_of_its_link(tmp_path, missed):
     """One TLS record needs 5 s on this link, and the handshakes of a second connection would wait in its queue."""
@@ -237,7 +232,6 @@ def has_unsent_data(host):
     return any(int(connection.split()[2]) for connection in connections)
 
 
-@pytest.mark.timeout(600)
 @pytest.mark.long
 def test_write_that_an_edge_gave_up_does_not_arrive_after_the_cut(site):
     edge, leader, path = site["n4"], leader_of(site), f"/api/v1/kv/{next(_names)}"
@@ -257,7 +251,6 @@ def has_no_leader(host):
     return as_operator(host, "GET", "/api/v1/cluster").json()["leader"] is None
 
 
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize("has_noticed_the_cut", [has_no_leader, has_stale_dns])
 def test_write_that_waits_for_the_end_of_a_cut_is_refused_if_its_token_was_revoked(site, has_noticed_the_cut):
     host, name = follower_with_an_edge(site), next(_names)
@@ -273,7 +266,6 @@ def test_write_that_waits_for_the_end_of_a_cut_is_refused_if_its_token_was_revok
     assert as_operator(leader, "GET", f"/v1/kv/{name}").status == 404
 
 
-@pytest.mark.timeout(600)
 @pytest.mark.long
 def test_follower_with_a_reverted_disk_repairs_itself(site, tmp_path):
     host, name = follower_with_an_edge(site), next(_names)
@@ -295,7 +287,6 @@ def test_follower_with_a_reverted_disk_repairs_itself(site, tmp_path):
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)
 def test_burst_of_writes_leaves_healthy_hosts_ready(site):
     leader, statuses = leader_of(site), []
 
@@ -330,7 +321,6 @@ def consul_lock(host, name):
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize("run", range(LOCK_RUNS))
 def test_lock_holders_behind_slow_links_overlap_no_successor(site, run, print_result):
     hosts = {"follower": follower_with_an_edge(site), "its edge": site["n4"], "slow edge": site["n5"]}

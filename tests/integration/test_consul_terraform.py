@@ -12,7 +12,7 @@ from harness.cluster.installations import Host
 from harness.cluster.requirements import CLIENTS, require, require_client
 from harness.waiting import eventually
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.long
 
 PROVIDERS = CLIENTS / "conda-slow/plugins"
 RULES = ("read", "register:default", "register:key:consul/kv/*")

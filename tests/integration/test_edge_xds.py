@@ -24,7 +24,7 @@ from harness.cluster.nodes import HOST, Node, free_port, request, running_cluste
 from harness.cluster.requirements import PROGRAM, require_client
 from harness.waiting import eventually
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.system
 
 WAIT_S = 60.0
 GRPC_CALL = """

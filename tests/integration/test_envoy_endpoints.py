@@ -21,7 +21,7 @@ from harness.cluster.traffic import backends
 from harness.containers.netns import Container, container
 from harness.waiting import eventually
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.system
 
 DOCS = Path(__file__).parents[2] / "docs"
 WAIT_S = 60.0

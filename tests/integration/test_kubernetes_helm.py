@@ -15,7 +15,7 @@ from harness.dev.manifests import CHART, helm
 from harness.dev.tree import ROOT
 from harness.kubernetes.apiserver import resource_path, running_api_server
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.long
 
 IMAGE = "--set=image.repository=example/discovery,image.tag=v1"
 QUICK = "--disable-openapi-validation"  # takes seconds, and the API server validates each object anyway

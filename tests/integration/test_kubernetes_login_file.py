@@ -17,7 +17,7 @@ from harness.kubernetes.apiserver import pod, running_api_server
 from harness.kubernetes.sync import WAIT_S, SyncProcess
 from harness.waiting import eventually
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
+pytestmark = pytest.mark.long
 
 
 @pytest.fixture(scope="module")

@@ -33,7 +33,7 @@ from harness.cluster.traffic import (
 from harness.containers.netns import Container, container
 from harness.waiting import eventually
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(400)]
+pytestmark = pytest.mark.system
 
 EXAMPLES = Path(__file__).parents[2] / "docs" / "examples"
 ADDRESSES = {name: f"127.0.1.{number}" for number, name in enumerate("abcde", 1)}

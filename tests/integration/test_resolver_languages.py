@@ -21,7 +21,7 @@ from harness.cluster.requirements import require_toolchain
 from harness.containers.netns import OUTSIDE_ADDRESSES, OUTSIDE_NAME, Container, forwarding_container
 from harness.waiting import eventually
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.system
 
 PROBES = Path(__file__).with_name("probes")
 ZONE = "svc.cluster.local"

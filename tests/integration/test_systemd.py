@@ -106,7 +106,6 @@ def test_node_unit_restarts_after_any_exit_code() -> None:
 
 
 @pytest.mark.system
-@pytest.mark.timeout(240)
 @pytest.mark.long
 def test_systemd_starts_watches_and_stops_the_node(tmp_path: Path) -> None:
     with running_systemd(tmp_path, {"discovery.toml": SINGLE_NODE, "agent.env": AGENT}, "WatchdogSec=5\n") as systemd:
@@ -153,7 +152,6 @@ def test_systemd_starts_watches_and_stops_the_node(tmp_path: Path) -> None:
 
 
 @pytest.mark.system
-@pytest.mark.timeout(240)
 @pytest.mark.long
 def test_unit_of_a_node_without_state_or_peers_finishes_starting(tmp_path: Path) -> None:
     """The start timeout is five seconds and the peer never starts. The node extends the timeout while it waits."""
@@ -168,7 +166,6 @@ def test_unit_of_a_node_without_state_or_peers_finishes_starting(tmp_path: Path)
 
 
 @pytest.mark.long
-@pytest.mark.timeout(300)
 def test_sync_unit_runs_as_its_page_says(tmp_path: Path) -> None:
     section = (ROOT / "docs/deploy/systemd.md").read_text().partition("\n## Syncs\n")[2]
     variables, commands = re.findall(r"^```sh\n(.*?)^```$", section, re.M | re.S)

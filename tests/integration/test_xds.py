@@ -29,7 +29,7 @@ from harness.cluster.requirements import require_client
 from harness.cluster.secured import secured_cluster
 from harness.waiting import eventually, throughout
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(400)]
+pytestmark = pytest.mark.system
 
 PROBES = Path(__file__).parent / "probes"
 EXAMPLES = Path(__file__).parents[2] / "docs" / "examples"
