@@ -85,9 +85,25 @@ def test_update_of_the_list_judges_the_tests_that_ran_and_keeps_the_others():
     assert slow_tests.updated(listed, durations_s) == {other, "one slow case", "many cases"}
 
 
-def selected_by_parts(target: str) -> list[str]:
+def parts_of(target: str) -> dict[str, tuple[str, list[str]]]:
+    """Return the command and the tests of each part."""
     [words] = [shlex.split(line) for line in recipe_of(target).splitlines() if "harness.dev.parts" in line]
-    return [test for word in words if word.startswith("tests/") for test in word.split()]
+    starts = [index for index, word in enumerate(words) if word == "--part"]
+    return {words[start + 1]: (words[start + 2], words[start + 3].split()) for start in starts}
+
+
+def selected_by_parts(target: str) -> list[str]:
+    """Return the tests of the parts that run long tests."""
+    return [test for name, (_, tests) in parts_of(target).items() if name != "programs" for test in tests]
+
+
+@pytest.mark.parametrize("target", ["test-long", "test-release"])
+def test_part_programs_runs_what_ci_leaves_out(target: str):
+    assert " WITHOUT_PROGRAMS=1 " in (ROOT / ".ci/run").read_text()
+    left_out = selection("test-system")[1] - selection("test-system", "WITHOUT_PROGRAMS=1")[1]
+    command, files = parts_of(target)["programs"]
+    assert set(files) == left_out
+    assert command.endswith('-m "not long"')
 
 
 def test_each_file_is_in_one_long_part():
