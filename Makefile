@@ -238,7 +238,7 @@ dist-chart: $(CLIENTS)/bin/helm
 	$< package deploy/helm/discovery --destination dist
 
 protos: $(STAMP)
-	$(BIN)/python -m harness.dev.protos api/envoy/xds/envoy.binpb
+	$(BIN)/python -m harness.dev.protos discovery/integrations/envoy/xds/envoy.binpb
 
 pictures: $(STAMP) clients
 	$(BIN)/python -m harness.dev.screenshots docs/pictures

@@ -11,18 +11,18 @@ from aiohttp import HttpVersion10, HttpVersion11, hdrs, web
 from discovery.api import caller as callers
 from discovery.api import integrations
 from discovery.api.auth import Authorizer
-from discovery.api.consul import routes as consul
 from discovery.api.http.problem import BadRequest
 from discovery.api.http.request_guard import RateLimiter, RequestGuard
 from discovery.api.http.server import client_of, connection_of
-from discovery.api.identity import routes as identity
 from discovery.api.request.context import HISTORY, Call
 from discovery.api.request.facts import Fact
 from discovery.api.request.router import QUERY_BY_KIND, Endpoint, Route
 from discovery.api.schema.codec import parse_query
-from discovery.errors import Forbidden, NotApplied, Unavailable
-from discovery.registry.served import ServedRegistry
-from discovery.system.tasks import wait_for_event
+from discovery.base.errors import Forbidden, NotApplied, Unavailable
+from discovery.base.system.tasks import wait_for_event
+from discovery.cluster.registry.served import ServedRegistry
+from discovery.integrations.consul import routes as consul
+from discovery.integrations.envoy.identity import routes as identity
 
 _ABSOLUTE: Final = re.compile(r"https?://([^/?#]*)(.*)", re.IGNORECASE)
 _VERSIONS: Final = (HttpVersion11, HttpVersion10)

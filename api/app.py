@@ -12,10 +12,6 @@ from typing import Final
 
 import msgspec
 
-from discovery import limits
-from discovery.access import acl
-from discovery.agent.host import Host
-from discovery.agent.view import HostView
 from discovery.api import caller as callers
 from discovery.api import integrations
 from discovery.api.admission import Admission
@@ -26,10 +22,8 @@ from discovery.api.edge.routes import KeyReads, at_edge
 from discovery.api.http.body import Uploads
 from discovery.api.http.request_guard import RequestGuard
 from discovery.api.http.server import Runner, Server
-from discovery.api.identity import routes as identity
 from discovery.api.join.authority import Authority
 from discovery.api.local_clients import with_record
-from discovery.api.login.exchange import Logins
 from discovery.api.request import blocking, member_news
 from discovery.api.request.backends import ReplacedStates, Resolver
 from discovery.api.request.candidate_cache import CandidateCache
@@ -43,18 +37,24 @@ from discovery.api.responses import Responses
 from discovery.api.routes import ROUTES
 from discovery.api.schema.views import ConsulView
 from discovery.api.watch.manager import WatchManager
-from discovery.checks.allowlist import Allowlist
-from discovery.consul.group_commit import GroupCommit
-from discovery.consul.index import CatalogIndex
-from discovery.model import Instance, Token
-from discovery.registry.agent_directory import AgentDirectory
-from discovery.registry.metrics import Exposition, ReadCounts, XdsStats
-from discovery.registry.served import ServedRegistry
-from discovery.registry.token_index import TokenIndex
-from discovery.reserved_keys import consul_names, core_keys
-from discovery.reserved_keys.agents import AgentInfo, Caller
-from discovery.reserved_keys.consul_records import node_named, service_at
-from discovery.store import Store
+from discovery.base import limits
+from discovery.base.access import acl
+from discovery.base.model import Instance, Token
+from discovery.base.reserved_keys import catalog_names, core_keys
+from discovery.base.reserved_keys.agents import AgentInfo, Caller
+from discovery.base.reserved_keys.catalog_records import node_named, service_at
+from discovery.cluster.catalog.checks.allowlist import Allowlist
+from discovery.cluster.catalog.group_commit import GroupCommit
+from discovery.cluster.catalog.index import CatalogIndex
+from discovery.cluster.registry.agent_directory import AgentDirectory
+from discovery.cluster.registry.metrics import Exposition, ReadCounts, XdsStats
+from discovery.cluster.registry.served import ServedRegistry
+from discovery.cluster.registry.token_index import TokenIndex
+from discovery.cluster.store import Store
+from discovery.host.agent.host import Host
+from discovery.host.agent.view import HostView
+from discovery.integrations.envoy.identity import routes as identity
+from discovery.integrations.login.exchange import Logins
 
 
 class ApiSettings(msgspec.Struct, frozen=True):
@@ -197,9 +197,9 @@ class App:
     def consul_view(self, spec: Instance, store: Store | None = None) -> ConsulView | None:
         """Return the names of an instance that was registered through the Consul API."""
         store = store or self.registry.store
-        if spec.namespace != consul_names.NAMESPACE:
+        if spec.namespace != catalog_names.NAMESPACE:
             return None
-        key = core_keys.key(consul_names.SERVICES, spec.service, spec.id)
+        key = core_keys.key(catalog_names.SERVICES, spec.service, spec.id)
         record = service_at(spec.service, spec.id, store.key(key))
         if record is None:
             return None

@@ -20,10 +20,6 @@ from aiohttp import hdrs, web
 from msgspec import structs
 from multidict import istr
 
-from discovery import limits
-from discovery.access import acl, token_lifecycle
-from discovery.access.acl import EVERYTHING, Access, AccessTarget, permission_error
-from discovery.api.consul.protocol.request import ConsulRequest
 from discovery.api.http.log_limit import REASON_CHARS_MAX, LogLimit
 from discovery.api.http.problem import BadRequest
 from discovery.api.request import containers
@@ -32,13 +28,17 @@ from discovery.api.request.facts import Fact
 from discovery.api.request.router import Endpoint, Route, Scope
 from discovery.api.request.token_access import EdgeAccess, TokenAccess, access_of
 from discovery.api.schema import codec
-from discovery.consul.fields import ConsulError
-from discovery.errors import HostRemoved, RegistryError, Unauthorized, Unavailable
-from discovery.model import Token
-from discovery.registry import host_removal
-from discovery.registry.served import ServedRegistry
-from discovery.registry.token_index import TokenIndex
-from discovery.reserved_keys import consul_names, edge_keys
+from discovery.base import limits
+from discovery.base.access import acl, token_lifecycle
+from discovery.base.access.acl import EVERYTHING, Access, AccessTarget, permission_error
+from discovery.base.errors import HostRemoved, RegistryError, Unauthorized, Unavailable
+from discovery.base.model import Token
+from discovery.base.reserved_keys import catalog_names, edge_keys
+from discovery.cluster.catalog.fields import ConsulError
+from discovery.cluster.registry import host_removal
+from discovery.cluster.registry.served import ServedRegistry
+from discovery.cluster.registry.token_index import TokenIndex
+from discovery.integrations.consul.protocol.request import ConsulRequest
 
 logger: Final = logging.getLogger("discovery.audit")
 RECHECK_INTERVAL_S: Final = 2.0  # how often the tokens of open watches are checked
@@ -75,8 +75,8 @@ def _consul_key_resources(call: Call) -> Sequence[AccessTarget]:
     """Return the requested key or prefixes. A Consul key tree is stored under one or two prefixes."""
     key, request = codec.percent_decode("key", call.parameters["key"]), _consul_request(call)
     if request.has("recurse") or request.has("keys"):
-        return [AccessTarget(key=prefix, prefix=True) for prefix in consul_names.kv_prefixes(key)]
-    return [AccessTarget(key=consul_names.kv_key(key))]
+        return [AccessTarget(key=prefix, prefix=True) for prefix in catalog_names.kv_prefixes(key)]
+    return [AccessTarget(key=catalog_names.kv_key(key))]
 
 
 _RESOURCES_BY_SCOPE: Final[Mapping[Scope, Callable[[Call], Sequence[AccessTarget]]]] = {
@@ -86,9 +86,9 @@ _RESOURCES_BY_SCOPE: Final[Mapping[Scope, Callable[[Call], Sequence[AccessTarget
     "query": _query_resources,
     "all": lambda _: [EVERYTHING],
     "caller": lambda _: [EVERYTHING],
-    "default": lambda _: [AccessTarget(consul_names.NAMESPACE)],
+    "default": lambda _: [AccessTarget(catalog_names.NAMESPACE)],
     "consul key": _consul_key_resources,
-    "consul keys": lambda _: [AccessTarget(key=consul_names.KV, prefix=True)],
+    "consul keys": lambda _: [AccessTarget(key=catalog_names.KV, prefix=True)],
 }
 
 
@@ -286,7 +286,7 @@ class Authorizer:
 
 @runtime_checkable
 class EdgeRegistry(Protocol):
-    """The part of :class:`discovery.edge.replica.Replica` that an :class:`EdgeAuthorizer` needs."""
+    """The part of :class:`discovery.daemon.edge.replica.Replica` that an :class:`EdgeAuthorizer` needs."""
 
     token_required: bool
 

@@ -20,11 +20,11 @@ from discovery.api.http.server import connection_of
 from discovery.api.request.client_place import HostNetworks
 from discovery.api.request.context import CLIENT, Call
 from discovery.api.request.token_access import AGENT_RULE, speaks_for
-from discovery.errors import Forbidden, NotApplied, Unauthorized
-from discovery.model import is_label
-from discovery.reserved_keys import consul_names, consul_records, core_keys
-from discovery.reserved_keys.agents import AgentInfo, Caller, ClientPlace
-from discovery.system import netlink
+from discovery.base.errors import Forbidden, NotApplied, Unauthorized
+from discovery.base.model import is_label
+from discovery.base.reserved_keys import catalog_names, catalog_records, core_keys
+from discovery.base.reserved_keys.agents import AgentInfo, Caller, ClientPlace
+from discovery.base.system import netlink
 
 logger: Final = logging.getLogger(__name__)
 
@@ -147,7 +147,7 @@ async def forwarded_caller(call: Call, trusted: bool, uses_balancer: bool) -> Ca
         raise missing_permission()
     if not is_label(name):
         raise BadRequest(f"{AGENT} must be the name of an edge, which is a DNS label")
-    is_reserved = name in (own.name, consul_names.CLUSTER_NODE) or call.registry.is_member(name)
+    is_reserved = name in (own.name, catalog_names.CLUSTER_NODE) or call.registry.is_member(name)
     if not is_reserved and _node_record(call, name) is None:
         await call.registry.barrier()  # the edge may just have registered at another node
     record = _node_record(call, name)
@@ -171,6 +171,6 @@ def require_registered(caller: Caller) -> Caller:
     return caller
 
 
-def _node_record(call: Call, name: str) -> consul_records.NodeRecord | None:
+def _node_record(call: Call, name: str) -> catalog_records.NodeRecord | None:
     stored = call.store.key(core_keys.key(core_keys.NODES, name))
-    return None if stored is None else consul_records.read(stored, consul_records.NodeRecord)
+    return None if stored is None else catalog_records.read(stored, catalog_records.NodeRecord)

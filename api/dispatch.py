@@ -13,9 +13,7 @@ from typing import Final
 
 from aiohttp import EMPTY_PAYLOAD, hdrs, web
 
-from discovery import limits
 from discovery.api.admission import FOREIGN_PATTERNS, Admission
-from discovery.api.consul import routes as consul
 from discovery.api.edge.routes import KeyReads, is_key_read
 from discovery.api.http import problem, read_budget
 from discovery.api.http.body import read_body
@@ -31,9 +29,11 @@ from discovery.api.request.reads import ReadPipeline
 from discovery.api.request.router import Endpoint, Route, Router
 from discovery.api.responses import Responses
 from discovery.api.schema.codec import reject
-from discovery.errors import Forbidden, MethodNotAllowed, NotFound, RegistryError, Unauthorized
-from discovery.registry import forwarded, unconfirmed
-from discovery.registry.metrics import HttpCounters
+from discovery.base import limits
+from discovery.base.errors import Forbidden, MethodNotAllowed, NotFound, RegistryError, Unauthorized
+from discovery.cluster.registry import forwarded, unconfirmed
+from discovery.cluster.registry.metrics import HttpCounters
+from discovery.integrations.consul import routes as consul
 
 logger: Final = logging.getLogger(__name__)
 

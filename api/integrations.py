@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from discovery.api.consul import routes as consul
-from discovery.api.eureka import routes as eureka
-from discovery.api.login import consul as consul_login
+from discovery.integrations.consul import routes as consul
+from discovery.integrations.eureka import routes as eureka
+from discovery.integrations.login import consul as consul_login
 
 ROUTES: Final = (*consul.ROUTES, *eureka.ROUTES, *consul_login.ROUTES)

@@ -14,21 +14,8 @@ from typing import Any
 from aiohttp import web
 from msgspec import structs
 
-from discovery import limits
-from discovery.agent import client_requests
-from discovery.agent.entries import Location, Name, name_of
-from discovery.agent.host import Host
-from discovery.agent.results import Source
-from discovery.agent.slow_requests import IfSlow
 from discovery.api import offline_writes
 from discovery.api.auth import request_token
-from discovery.api.consul.protocol.request import (
-    ConsulRequest,
-    decode_folded,
-    decode_object,
-    report_of,
-    with_plain_errors,
-)
 from discovery.api.handlers import instances, registrations
 from discovery.api.http.body import read_body
 from discovery.api.http.raw_response import body_of
@@ -38,9 +25,22 @@ from discovery.api.request.context import CLIENT, VIEW, Call
 from discovery.api.request.facts import Fact
 from discovery.api.request.router import Endpoint, Route
 from discovery.api.schema import codec
-from discovery.consul.fields import ConsulError, object_field, string_field
-from discovery.errors import InvalidInput, NotApplied, NotFound, OutcomeUnknown, RegistryError, ServerError
-from discovery.reserved_keys import consul_names
+from discovery.base import limits
+from discovery.base.errors import InvalidInput, NotApplied, NotFound, OutcomeUnknown, RegistryError, ServerError
+from discovery.base.reserved_keys import catalog_names
+from discovery.cluster.catalog.fields import ConsulError, object_field, string_field
+from discovery.host.agent import client_requests
+from discovery.host.agent.entries import Location, Name, name_of
+from discovery.host.agent.host import Host
+from discovery.host.agent.results import Source
+from discovery.host.agent.slow_requests import IfSlow
+from discovery.integrations.consul.protocol.request import (
+    ConsulRequest,
+    decode_folded,
+    decode_object,
+    report_of,
+    with_plain_errors,
+)
 
 Handler = Callable[[Call], Awaitable[web.StreamResponse]]
 Wrapper = Callable[[Host, Handler, Call], Awaitable[web.StreamResponse]]
@@ -187,7 +187,7 @@ def _named_by_service_id(call: Call) -> set[Name]:
 
 
 def _own_service(call: Call, node: str, id: str) -> set[Name]:
-    return {Name("service", id)} if node in (call.caller.agent, consul_names.CLUSTER_NODE) else set()
+    return {Name("service", id)} if node in (call.caller.agent, catalog_names.CLUSTER_NODE) else set()
 
 
 def _named_in_catalog_request(call: Call) -> set[Name]:

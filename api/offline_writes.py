@@ -1,4 +1,4 @@
-"""Give the write of a local client to the host's record (:mod:`discovery.agent.commands`) during an outage.
+"""Give the write of a local client to the host's record (:mod:`discovery.host.agent.commands`) during an outage.
 
 The request is *rehearsed*: a node's handler runs on the host's view, also at an edge, and is stopped where it would
 write. So each API parses, validates and authorizes as usual, and the agent sees only the resulting commands.
@@ -16,24 +16,24 @@ import msgspec
 from aiohttp import web
 from msgspec.structs import replace
 
-from discovery import feature_levels
-from discovery.access import acl
-from discovery.access.acl import Access, AccessTarget
-from discovery.agent import client_requests, commands
-from discovery.agent.entries import Entry, Name
-from discovery.agent.host import Host
-from discovery.agent.row import Row
-from discovery.agent.slow_requests import IfSlow
 from discovery.api.auth import CONSUL_PREFIX, request_token
 from discovery.api.http import problem
 from discovery.api.http.server import connection_of
 from discovery.api.request.context import CLIENT, Call
 from discovery.api.request.token_access import access_of
-from discovery.command import Batch, Command, Deregister, Register, SetStatus
-from discovery.errors import NotApplied, Queued, RegistryError, ServerError
-from discovery.registry.served import ServedRegistry
-from discovery.reserved_keys import consul_names
-from discovery.store import Store
+from discovery.base import feature_levels
+from discovery.base.access import acl
+from discovery.base.access.acl import Access, AccessTarget
+from discovery.base.command import Batch, Command, Deregister, Register, SetStatus
+from discovery.base.errors import NotApplied, Queued, RegistryError, ServerError
+from discovery.base.reserved_keys import catalog_names
+from discovery.cluster.registry.served import ServedRegistry
+from discovery.cluster.store import Store
+from discovery.host.agent import client_requests, commands
+from discovery.host.agent.entries import Entry, Name
+from discovery.host.agent.host import Host
+from discovery.host.agent.row import Row
+from discovery.host.agent.slow_requests import IfSlow
 
 Handler = Callable[[Call], Awaitable[web.StreamResponse]]
 
@@ -280,7 +280,7 @@ def lacks_token(host: Host, call: Call, row: Row) -> bool:
 def may_change(access: Access, entry: Entry) -> bool:
     """Return whether a client may register or remove an entry."""
     if entry.instance is None:
-        return access.allows("register", AccessTarget(consul_names.NAMESPACE))
+        return access.allows("register", AccessTarget(catalog_names.NAMESPACE))
     spec = entry.instance.spec
     return access.allows("register", AccessTarget(spec.namespace, spec.service)) or access.owns(spec)
 

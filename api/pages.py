@@ -22,7 +22,7 @@ from discovery.api import openapi
 from discovery.api.request.context import JSON, Call
 from discovery.api.request.router import Endpoint, Route
 from discovery.api.schema import codec
-from discovery.errors import NotFound
+from discovery.base.errors import NotFound
 
 FOLDER: Final = Path(__file__).parent
 POLICY: Final = (

@@ -8,14 +8,14 @@ from typing import Final
 from aiohttp import hdrs, web
 from multidict import istr
 
-from discovery.api.consul import routes as consul
 from discovery.api.http import problem
 from discovery.api.http.chunked import is_large
 from discovery.api.http.problem import TEXT
 from discovery.api.http.raw_response import RawEncoder, has_bytes_body, is_keep_alive
 from discovery.api.request.context import HISTORY, JSON, REVISION
-from discovery.errors import RegistryError, Unauthorized
-from discovery.registry.served import ServedRegistry
+from discovery.base.errors import RegistryError, Unauthorized
+from discovery.cluster.registry.served import ServedRegistry
+from discovery.integrations.consul import routes as consul
 
 CSP: Final = "default-src 'none'; frame-ancestors 'none'"
 _NODE: Final = istr("X-Registry-Node")

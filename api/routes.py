@@ -4,12 +4,10 @@ from __future__ import annotations
 
 from typing import Final
 
-from discovery import limits
 from discovery.api import pages
 from discovery.api.agents import holds, instance_checks, instance_status
 from discovery.api.agents import routes as agents
 from discovery.api.edge import renewals
-from discovery.api.envoy import rest as envoy
 from discovery.api.handlers import (
     audit,
     feed,
@@ -27,20 +25,22 @@ from discovery.api.handlers import (
     service_sites,
     services,
     snapshot,
-    syncs,
     tokens,
     topics,
     watch,
     whoami,
 )
-from discovery.api.identity import routes as identity
 from discovery.api.join import routes as join
-from discovery.api.login import routes as login
 from discovery.api.request.context import BYTES, JSON
 from discovery.api.request.facts import Fact
 from discovery.api.request.pagination import PAGE_QUERY
 from discovery.api.request.router import Endpoint, Route, for_operators
 from discovery.api.schema import requests, responses, views
+from discovery.base import limits
+from discovery.integrations.envoy import rest as envoy
+from discovery.integrations.envoy.identity import routes as identity
+from discovery.integrations.login import routes as login
+from discovery.integrations.syncs import routes as syncs
 
 _LEASE_QUERY: Final = frozenset({"lease"})
 _IF_REVISION: Final = frozenset({"if_revision"})

@@ -2,13 +2,13 @@
 
 import sys
 
-from discovery.system import libraries, process, standby
+from discovery.base.system import libraries, process, standby
 
 if __name__ == "__main__":
     process.discard_sighup()
     with standby.reporting_failure():
         libraries.import_aiohttp()
 
-        from discovery.edge.main import main
+        from discovery.daemon.edge.main import main
 
         sys.exit(main())

@@ -3,7 +3,7 @@
 import gc
 import sys
 
-from discovery.system import libraries, process, standby
+from discovery.base.system import libraries, process, standby
 
 if __name__ == "__main__":
     process.discard_sighup()
@@ -12,6 +12,6 @@ if __name__ == "__main__":
     with standby.reporting_failure():
         libraries.import_aiohttp()
 
-        from discovery.node.main import main
+        from discovery.daemon.node.main import main
 
         sys.exit(main())

@@ -26,7 +26,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from discovery.system import libraries
+from discovery.base.system import libraries
 
 if __name__ == "__main__":
     libraries.import_msgspec()
@@ -34,6 +34,11 @@ if __name__ == "__main__":
 import msgspec
 
 import discovery
+from discovery.base.errors import ConfigError
+from discovery.base.system import liveness, process, shared_range, syscalls
+from discovery.base.system import log as logs
+from discovery.base.system.socket_keeper import Depositor
+from discovery.cluster.feed import frames
 from discovery.dns.protocol import codes
 from discovery.dns.protocol.cookies import Cookies
 from discovery.dns.server.admission import Admission, AdmittingServer
@@ -56,17 +61,12 @@ from discovery.dns.zone import static_file
 from discovery.dns.zone.origin import Origin
 from discovery.dns.zone.settings import DnsSettings
 from discovery.dns.zone.zone import Zone
-from discovery.errors import ConfigError
-from discovery.feed import frames
-from discovery.system import liveness, process, shared_range, syscalls
-from discovery.system import log as logs
-from discovery.system.socket_keeper import Depositor
 
 if TYPE_CHECKING:
     from discovery.dns.forward.handler import ForwardHandler
-    from discovery.dns.primary.handler import KeyFiles, TsigHandler
-    from discovery.dns.primary.notify import Notifier
     from discovery.dns.transport.encrypted import EncryptedListeners
+    from discovery.integrations.dns_primary.handler import KeyFiles, TsigHandler
+    from discovery.integrations.dns_primary.notify import Notifier
 
 logger: Final = logging.getLogger("discovery.dns.worker")  # not __main__
 
@@ -162,8 +162,8 @@ class Worker:
         """Set up zone transfers, dynamic updates and NOTIFY."""
         from random import SystemRandom
 
-        from discovery.dns.primary.handler import KeyFiles, TsigHandler
-        from discovery.dns.primary.notify import Notifier
+        from discovery.integrations.dns_primary.handler import KeyFiles, TsigHandler
+        from discovery.integrations.dns_primary.notify import Notifier
 
         self.keys = KeyFiles(settings.tsig_keys)
         if settings.tsig_keys:
@@ -401,7 +401,7 @@ def _zone_class(settings: DnsSettings) -> type[Zone]:
     """Return the class of the zone. Only zone transfers need a journal."""
     if not settings.tsig_keys:
         return Zone
-    from discovery.dns.primary.journal import JournaledZone
+    from discovery.integrations.dns_primary.journal import JournaledZone
 
     return JournaledZone
 

@@ -372,8 +372,8 @@ def maintainer() -> str:
 
 def preinst() -> bytes:
     """Return the script that stops the installation on a host that the new version cannot take over."""
-    from discovery import feature_levels  # here, because `lock` runs without the project's environment
-    from discovery.config.validation import OVERLAY_ALONE
+    from discovery.base import feature_levels  # here, because `lock` runs without the project's environment
+    from discovery.base.config.validation import OVERLAY_ALONE
 
     refusal = feature_levels.refusal("the running daemon (version $release)")
     return fill(

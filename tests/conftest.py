@@ -15,8 +15,8 @@ import hypothesis
 import pytest
 import uvloop
 
-import discovery.raft  # noqa: F401 - must come before any import of PySyncObj, which would patch the socket module
-from discovery.system import resources
+import discovery.cluster.raft  # noqa: F401 - must come before any import of PySyncObj, which would patch the socket module
+from discovery.base.system import resources
 from harness.cluster import requirements
 from harness.cluster.installations import Host
 from harness.cluster.nodes import Cluster, Node, running_cluster, running_node
@@ -28,7 +28,9 @@ CI = os.environ.get("TESTS_FORBID_SKIPS") == "1"  # set by .ci/run
 MUTATING = os.environ.get("TESTS_MUTATING") == "1"  # set by tests/mutate
 # The paths, below tests/, of the tests that run parts of the daemon in their own process.
 DAEMON_TESTS = re.compile(
-    r"unit/(agent|api|checks|consul|edge|feed|lease|node|raft|registry)/"
+    r"unit/(api|host/(agent|checks)|cluster/(catalog|feed|lease|raft|registry)|daemon/(edge|node))/"
+    r"|unit/integrations/(consul|envoy(?!/mesh)|eureka|login|traefik)/"
+    r"|unit/integrations/(syncs/test_(routes|reaper)|dns_primary/test_node_updates)"
     r"|integration/test_(dns_hub|raft|retention|rotation)"
 )
 

@@ -10,11 +10,11 @@ import contextlib
 from collections.abc import AsyncIterator
 from typing import Literal
 
-from discovery import limits
 from discovery.api.http.server import connection_of
 from discovery.api.request.context import Call
-from discovery.errors import NotApplied
-from discovery.registry.write_locks import WriteLocks, least_contended
+from discovery.base import limits
+from discovery.base.errors import NotApplied
+from discovery.cluster.registry.write_locks import WriteLocks, least_contended
 
 Kind = Literal["registration", "correction", "results"]
 

@@ -12,15 +12,21 @@ from discovery.api.request.context import ALREADY_VISIBLE, Call
 from discovery.api.request.token_access import require_agent
 from discovery.api.schema import codec, requests
 from discovery.api.schema.types import Body, Field, Kind, list_of
-from discovery.checks import live_nodes
-from discovery.checks.results import OUTPUT_CHARS_MAX, SCRIPT_OUTPUT_BYTES_MAX, ConsulResult, Renewal, Report
-from discovery.command import ReportChecks
-from discovery.consul import active_checks
-from discovery.errors import NotFound
-from discovery.model import Checks, Verdict
-from discovery.registry.served import ServedRegistry
-from discovery.reserved_keys.consul_records import check_at
-from discovery.store import Store
+from discovery.base.command import ReportChecks
+from discovery.base.errors import NotFound
+from discovery.base.model import Checks, Verdict
+from discovery.base.reserved_keys.catalog_records import check_at
+from discovery.cluster.catalog import active_checks
+from discovery.cluster.catalog.checks.results import (
+    OUTPUT_CHARS_MAX,
+    SCRIPT_OUTPUT_BYTES_MAX,
+    ConsulResult,
+    Renewal,
+    Report,
+)
+from discovery.cluster.registry.served import ServedRegistry
+from discovery.cluster.store import Store
+from discovery.host.checks import live_nodes
 
 RESULTS_MAX: Final = 100
 """Results of each kind per request. This many fit into a body, even with the longest keys."""

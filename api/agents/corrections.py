@@ -1,7 +1,7 @@
 """Apply the corrections with which an agent makes the registry agree with its host.
 
 An agent may remove its own entries and report their checks. To restore one, it needs the permission of the client that
-registered it, and the entry must not have been deregistered (:mod:`discovery.store.tables.departures`).
+registered it, and the entry must not have been deregistered (:mod:`discovery.cluster.store.tables.departures`).
 """
 
 from __future__ import annotations
@@ -12,33 +12,33 @@ import msgspec
 from aiohttp import web
 from msgspec.structs import replace
 
-from discovery.access import acl
-from discovery.access.acl import permission_error
-from discovery.agent import entries
-from discovery.agent.entries import Correction, Entry, Outcome
 from discovery.api.agents import legacy_holds, lost_holds, same_process, vouchers
 from discovery.api.agents.admission import admitted
 from discovery.api.request.context import AGENT_LOCK, ALREADY_VISIBLE, Call
 from discovery.api.schema import codec
 from discovery.api.schema.types import ANYTHING, TEXT, Body, Field, choice
-from discovery.command import Deregister, Register, SetHold, SetHostMaintenance, SetStatus
-from discovery.consul import agent_membership, check_plan, service_plan
-from discovery.consul.check_definition import require_own_targets, targets_are_limited
-from discovery.consul.fields import ConsulError
-from discovery.consul.parsing import ServiceRegistration
-from discovery.consul.planner import CatalogPlan
-from discovery.consul.writer import CatalogWriter
-from discovery.errors import Conflict, Forbidden, Overloaded, PreconditionFailed
-from discovery.model import Instance, InstanceRecord
-from discovery.registry.served import ServedRegistry
-from discovery.reserved_keys import consul_names, consul_records
-from discovery.reserved_keys.agents import Caller
-from discovery.reserved_keys.consul_records import MAINTENANCE, CheckRecord, ServiceRecord
-from discovery.reserved_keys.mirrored import NODE_MAINTENANCE, SERVICE_MAINTENANCE
-from discovery.store import Store
-from discovery.store.tables.departures import Cause
-from discovery.traffic import holds
-from discovery.traffic.health import Hold, hold_of
+from discovery.base.access import acl
+from discovery.base.access.acl import permission_error
+from discovery.base.command import Deregister, Register, SetHold, SetHostMaintenance, SetStatus
+from discovery.base.errors import Conflict, Forbidden, Overloaded, PreconditionFailed
+from discovery.base.model import Instance, InstanceRecord
+from discovery.base.reserved_keys import catalog_names, catalog_records
+from discovery.base.reserved_keys.agents import Caller
+from discovery.base.reserved_keys.catalog_records import MAINTENANCE, CheckRecord, ServiceRecord
+from discovery.base.reserved_keys.mirrored import NODE_MAINTENANCE, SERVICE_MAINTENANCE
+from discovery.base.traffic import holds
+from discovery.base.traffic.health import Hold, hold_of
+from discovery.cluster.catalog import agent_membership, check_plan, service_plan
+from discovery.cluster.catalog.check_definition import require_own_targets, targets_are_limited
+from discovery.cluster.catalog.fields import ConsulError
+from discovery.cluster.catalog.parsing import ServiceRegistration
+from discovery.cluster.catalog.planner import CatalogPlan
+from discovery.cluster.catalog.writer import CatalogWriter
+from discovery.cluster.registry.served import ServedRegistry
+from discovery.cluster.store import Store
+from discovery.cluster.store.tables.departures import Cause
+from discovery.host.agent import entries
+from discovery.host.agent.entries import Correction, Entry, Outcome
 
 _DETAIL: Final = "its host no longer has it"
 _decode: Final = msgspec.json.Decoder(Correction).decode
@@ -142,7 +142,7 @@ async def keep_hold(registry: ServedRegistry, correction: Correction, agent: str
             service_plan.set_legacy_hold(catalog, service, hold)
         for check in correction.entry.checks:
             if check.id == SERVICE_MAINTENANCE + service.id:
-                maintenance = consul_records.maintenance_check(service, SERVICE_MAINTENANCE, check.notes)
+                maintenance = catalog_records.maintenance_check(service, SERVICE_MAINTENANCE, check.notes)
                 check_plan.put_check(catalog, maintenance)
 
     await CatalogWriter(registry, actor).run(plan)
@@ -187,9 +187,9 @@ def _is_own(correction: Correction, agent: str) -> bool:
         is_valid = name == name.of_instance(*entries.location_of(entry.instance.spec))
     else:
         spec = entry.instance.spec
-        is_named = name == ("service", service.id) and service.label == consul_names.label(service.name)
-        is_its_instance = (spec.namespace, spec.service) == (consul_names.NAMESPACE, service.label)
-        is_placed = service.node in (agent, consul_names.CLUSTER_NODE) and bool(spec.addresses)
+        is_named = name == ("service", service.id) and service.label == catalog_names.label(service.name)
+        is_its_instance = (spec.namespace, spec.service) == (catalog_names.NAMESPACE, service.label)
+        is_placed = service.node in (agent, catalog_names.CLUSTER_NODE) and bool(spec.addresses)
         is_valid = is_named and is_its_instance and is_placed
     return is_valid and entry.belongs_to(agent)
 
@@ -339,7 +339,7 @@ def _service_holds(
     trial = CatalogPlan(registry.store)
     service_plan.put_service(trial, _service_registration(service, record.spec, (), agent))
     placed = cast(ServiceRecord, trial.service(service.node, service.id))
-    record = replace(record, spec=replace(record.spec, id=consul_records.instance_of(placed)))
+    record = replace(record, spec=replace(record.spec, id=catalog_records.instance_of(placed)))
     return lost_holds.commands(
         registry, replace(correction, entry=replace(entry, instance=record)), agent.agent, access
     )
@@ -407,7 +407,7 @@ def _restore_service(
     checks = tuple(
         _placed(check, service.node, service, agent)
         for check in entry.checks
-        if not consul_records.is_operator_check(check)
+        if not catalog_records.is_operator_check(check)
     )
     registration = _service_registration(service, spec, checks, agent)
     # The stored results may be for the targets that a declared service has left.
@@ -418,7 +418,7 @@ def _restore_service(
     for check in stored_checks:  # its client may have ended a maintenance that the backup has
         is_ended = check.kind == MAINTENANCE and all(own.id != check.id for own in checks)
         is_known = correction.is_declared or check.create <= catalog.plan.store.base
-        if is_ended and is_known and not consul_records.is_operator_check(check):
+        if is_ended and is_known and not catalog_records.is_operator_check(check):
             check_plan.remove_check(catalog, check)
     legacy_holds.restore_to_service(catalog, correction, stored, departure)
     return "done"
@@ -435,7 +435,7 @@ def _service_registration(
 
 def _placed(check: CheckRecord, node: str, service: ServiceRecord | None, agent: Caller) -> CheckRecord:
     """Return a check as part of the agent's service or node. One that an agent runs is critical until it passes."""
-    if check.kind == consul_records.LIVENESS:
+    if check.kind == catalog_records.LIVENESS:
         codec.reject("entry", "must not contain the agent's liveness check")
     check = replace(check, node=node, label="", instance=node, service_id="", lease=0, restarts=0, create=1, modify=1)
     if service is not None:

@@ -14,9 +14,9 @@ from discovery.api.handlers.instance_search import Filters
 from discovery.api.request.context import Call
 from discovery.api.request.pagination import in_slices
 from discovery.api.schema import codec
-from discovery.model import OWN_SERVICE, Instance, InstanceRecord
-from discovery.naming import sites
-from discovery.traffic import holds
+from discovery.base.model import OWN_SERVICE, Instance, InstanceRecord
+from discovery.base.naming import sites
+from discovery.base.traffic import holds
 
 QUERY: Final = frozenset({"namespace", "service", "id", "host", "address", "host_maintenance"})
 

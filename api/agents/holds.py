@@ -14,15 +14,15 @@ from discovery.api.handlers.instance_search import can_read_agents
 from discovery.api.request.context import Call
 from discovery.api.request.pagination import in_slices
 from discovery.api.schema import codec, views
-from discovery.command import SetHold, SetHostMaintenance, Written
-from discovery.consul import agent_membership, service_plan
-from discovery.consul.planner import CatalogPlan
-from discovery.consul.reader import CatalogReader
-from discovery.consul.writer import CatalogWriter
-from discovery.errors import NotFound
-from discovery.model import HoldKind, Instance, InstanceRecord
-from discovery.reserved_keys import consul_names, core_keys
-from discovery.traffic import holds
+from discovery.base.command import SetHold, SetHostMaintenance, Written
+from discovery.base.errors import NotFound
+from discovery.base.model import HoldKind, Instance, InstanceRecord
+from discovery.base.reserved_keys import catalog_names, core_keys
+from discovery.base.traffic import holds
+from discovery.cluster.catalog import agent_membership, service_plan
+from discovery.cluster.catalog.planner import CatalogPlan
+from discovery.cluster.catalog.reader import CatalogReader
+from discovery.cluster.catalog.writer import CatalogWriter
 
 _STARTED_HERE: Final[tuple[HoldKind, ...]] = ("drain", "host_drain", "maintenance")
 
@@ -137,7 +137,7 @@ async def _derive_from_checks(call: Call, spec: Instance, statuses: Collection[s
 
     Return whether the instance may have changed.
     """
-    if spec.namespace != consul_names.NAMESPACE or holds.own(spec).status not in statuses:
+    if spec.namespace != catalog_names.NAMESPACE or holds.own(spec).status not in statuses:
         return False
     record = CatalogReader(call.store, ()).record(spec.id, spec.service)
     if record is None:

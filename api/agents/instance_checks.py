@@ -16,17 +16,17 @@ from discovery.api.handlers import instance_search
 from discovery.api.request.context import Call
 from discovery.api.request.pagination import PAGE_QUERY, SCAN_STEP, Page, names_after, page_of, take_page
 from discovery.api.schema import requests, views
-from discovery.checks import outputs, runner
-from discovery.checks.redaction import public_output
-from discovery.consul.reader import CatalogReader
-from discovery.model import Event, Instance, InstanceRecord
-from discovery.registry import topics
-from discovery.reserved_keys import consul_names, consul_records
-from discovery.reserved_keys.agents import LIVENESS_CHECK
+from discovery.base.model import Event, Instance, InstanceRecord
+from discovery.base.reserved_keys import catalog_names, catalog_records
+from discovery.base.reserved_keys.agents import LIVENESS_CHECK
+from discovery.cluster.catalog.checks.redaction import public_output
+from discovery.cluster.catalog.reader import CatalogReader
+from discovery.cluster.registry import topics
+from discovery.host.checks import outputs, runner
 
 QUERY: Final = PAGE_QUERY | {"id", "status"}
 _CHECK_BYTES: Final = 300  # the size of a result without its texts
-_CONSUL_TYPES: Final = {consul_records.LIVENESS: "agent", "": "external"}
+_CONSUL_TYPES: Final = {catalog_records.LIVENESS: "agent", "": "external"}
 
 ResultStatus = Literal["passing", "warning", "critical", "unknown"]
 
@@ -149,21 +149,21 @@ def _last_changes(events: Sequence[Event]) -> dict[str, Event]:
 
 
 def _consul_results(reader: CatalogReader, spec: Instance) -> tuple[ConsulNames | None, list[CheckResult]]:
-    record = reader.record(spec.id, spec.service) if spec.namespace == consul_names.NAMESPACE else None
+    record = reader.record(spec.id, spec.service) if spec.namespace == catalog_names.NAMESPACE else None
     if record is None:
         return None, []
-    node = None if record.node == consul_names.CLUSTER_NODE else reader.node(record.node)
-    of_node = consul_records.applicable(reader.checks_of_node(node), record) if node else ()
+    node = None if record.node == catalog_names.CLUSTER_NODE else reader.node(record.node)
+    of_node = catalog_records.applicable(reader.checks_of_node(node), record) if node else ()
     own = (
-        check for check in reader.stored_checks(spec.service, spec.id) if not consul_records.is_operator_check(check)
+        check for check in reader.stored_checks(spec.service, spec.id) if not catalog_records.is_operator_check(check)
     )
     checks = [*own, *of_node]
     return ConsulNames(record.name, record.id, record.node), list(map(_consul_result, checks))
 
 
-def _consul_result(check: consul_records.CheckRecord) -> CheckResult:
+def _consul_result(check: catalog_records.CheckRecord) -> CheckResult:
     is_liveness = not check.label and check.id == LIVENESS_CHECK
-    kind = _CONSUL_TYPES.get(consul_records.LIVENESS if is_liveness else check.kind, check.kind)
+    kind = _CONSUL_TYPES.get(catalog_records.LIVENESS if is_liveness else check.kind, check.kind)
     scope: Literal["instance", "node"] = "instance" if check.label else "node"
     output = public_output(check.output) if check.kind == "http" else check.output
     return CheckResult(check.id, check.name, kind, scope, check.status, output, check.notes, check.agent or None, None)

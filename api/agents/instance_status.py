@@ -12,15 +12,15 @@ from discovery.api.agents import holds, legacy_holds
 from discovery.api.handlers import instances
 from discovery.api.request.context import Call
 from discovery.api.schema import requests
-from discovery.command import Register, SetHold, SetStatus, Written
-from discovery.consul import check_plan
-from discovery.consul.planner import CatalogPlan
-from discovery.consul.reader import CatalogReader
-from discovery.errors import Conflict, NotFound
-from discovery.model import Instance, InstanceRecord
-from discovery.reserved_keys import consul_names
-from discovery.traffic import health
-from discovery.traffic.holds import withholding
+from discovery.base.command import Register, SetHold, SetStatus, Written
+from discovery.base.errors import Conflict, NotFound
+from discovery.base.model import Instance, InstanceRecord
+from discovery.base.reserved_keys import catalog_names
+from discovery.base.traffic import health
+from discovery.base.traffic.holds import withholding
+from discovery.cluster.catalog import check_plan
+from discovery.cluster.catalog.planner import CatalogPlan
+from discovery.cluster.catalog.reader import CatalogReader
 
 
 async def put(call: Call) -> web.StreamResponse:
@@ -50,7 +50,7 @@ async def put_weight(call: Call) -> web.StreamResponse:
     record = call.store.instance(namespace, service, id)
     if record is None:
         raise NotFound(f"no instance {id} of {service}: register it first")
-    is_consul = namespace == consul_names.NAMESPACE and CatalogReader(call.store, ()).record(id, service) is not None
+    is_consul = namespace == catalog_names.NAMESPACE and CatalogReader(call.store, ()).record(id, service) is not None
     if is_consul or record.spec.is_mirrored:
         source = "its Consul registration or service file" if is_consul else "the source of its sync"
         raise Conflict(f"the weight of {id} comes from {source}: change it there")
@@ -76,7 +76,7 @@ async def delete(call: Call) -> web.StreamResponse:
     """Deregister an instance. Also succeeds if it does not exist."""
     namespace, service, id = call.instance_in_path()
     record, detail = call.store.instance(namespace, service, id), ""
-    if namespace == consul_names.NAMESPACE and record and not record.lease and health.hold_of(record.spec.status):
+    if namespace == catalog_names.NAMESPACE and record and not record.lease and health.hold_of(record.spec.status):
         detail = check_plan.hidden_failure(CatalogPlan(call.store), service, id)
     return await instances.delete(call, detail)
 

@@ -6,19 +6,19 @@ the records of agents.
 
 from __future__ import annotations
 
-from discovery.agent import entries
-from discovery.agent.entries import Correction, Entry
 from discovery.api.request.context import Call
 from discovery.api.schema import codec
-from discovery.command import SetStatus
-from discovery.consul import service_plan
-from discovery.consul.planner import CatalogPlan
-from discovery.errors import PreconditionFailed
-from discovery.model import InstanceRecord
-from discovery.reserved_keys.consul_records import MAINTENANCE, is_operator_check
-from discovery.traffic import health
-from discovery.traffic.health import Hold
-from discovery.traffic.holds import own, withholding
+from discovery.base.command import SetStatus
+from discovery.base.errors import PreconditionFailed
+from discovery.base.model import InstanceRecord
+from discovery.base.reserved_keys.catalog_records import MAINTENANCE, is_operator_check
+from discovery.base.traffic import health
+from discovery.base.traffic.health import Hold
+from discovery.base.traffic.holds import own, withholding
+from discovery.cluster.catalog import service_plan
+from discovery.cluster.catalog.planner import CatalogPlan
+from discovery.host.agent import entries
+from discovery.host.agent.entries import Correction, Entry
 
 
 async def require_drain_to_last(call: Call, command: SetStatus) -> None:

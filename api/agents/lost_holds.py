@@ -11,16 +11,16 @@ import time
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
-from discovery.access import acl
-from discovery.agent import entries
-from discovery.agent.entries import Correction
 from discovery.api.agents import same_process
-from discovery.command import Command, SetHold, SetHostMaintenance
-from discovery.consul import agent_membership
-from discovery.model import HoldKind, Instance
-from discovery.registry.served import ServedRegistry
-from discovery.store import Store
-from discovery.traffic import holds
+from discovery.base.access import acl
+from discovery.base.command import Command, SetHold, SetHostMaintenance
+from discovery.base.model import HoldKind, Instance
+from discovery.base.traffic import holds
+from discovery.cluster.catalog import agent_membership
+from discovery.cluster.registry.served import ServedRegistry
+from discovery.cluster.store import Store
+from discovery.host.agent import entries
+from discovery.host.agent.entries import Correction
 
 TRUSTED_MS: Final = 24 * 3_600_000
 """For this long after a new history has begun, an agent needs no permission to put a hold back."""

@@ -10,8 +10,6 @@ from typing import Any, Final, Literal, cast
 import msgspec
 from aiohttp import hdrs, web
 
-from discovery import limits
-from discovery.access import trust
 from discovery.api.agents.admission import admitted
 from discovery.api.handlers.instance_search import can_read_agents
 from discovery.api.handlers.operator import readable_conditions
@@ -20,14 +18,13 @@ from discovery.api.request.pagination import in_slices
 from discovery.api.request.token_access import require_agent
 from discovery.api.schema import codec, requests
 from discovery.api.schema.types import FLAG, TEXT, Body, Field, Kind, choice, integer_range, list_of, map_of
-from discovery.conditions import Condition
-from discovery.consul import agent_membership
-from discovery.errors import Conflict, NotFound, TooManyRequests
-from discovery.naming import environments
-from discovery.registry import host_removal
-from discovery.registry.agent_contacts import Lag, NodeRegistry
-from discovery.reserved_keys import consul_names
-from discovery.reserved_keys.agents import (
+from discovery.base import limits
+from discovery.base.access import trust
+from discovery.base.conditions import Condition
+from discovery.base.errors import Conflict, NotFound, TooManyRequests
+from discovery.base.naming import environments
+from discovery.base.reserved_keys import catalog_names
+from discovery.base.reserved_keys.agents import (
     LOCALITY_RULE,
     TAKEN_NAME,
     AgentInfo,
@@ -35,12 +32,15 @@ from discovery.reserved_keys.agents import (
     is_locality,
     liveness_key,
 )
-from discovery.reserved_keys.consul_records import NodeRecord
-from discovery.store import Store
-from discovery.traffic import calls, nat, placement
-from discovery.traffic.hosts import HostNetwork, SubnetRoute
-from discovery.traffic.projects import CallerGroup, ContainerService, GroupAddress
-from discovery.validation import address_rules, instance_rules
+from discovery.base.reserved_keys.catalog_records import NodeRecord
+from discovery.base.traffic import calls, nat, placement
+from discovery.base.traffic.hosts import HostNetwork, SubnetRoute
+from discovery.base.traffic.projects import CallerGroup, ContainerService, GroupAddress
+from discovery.base.validation import address_rules, instance_rules
+from discovery.cluster.catalog import agent_membership
+from discovery.cluster.registry import host_removal
+from discovery.cluster.registry.agent_contacts import Lag, NodeRegistry
+from discovery.cluster.store import Store
 
 TEXT_CHARS_MAX: Final = 512
 _UUID: Final = "^([0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12})?$"
@@ -128,7 +128,7 @@ def _view(call: Call, agent: NodeRecord, lag: Lag, members: list[NodeRecord]) ->
     return AgentView(
         name=agent.name,
         role=agent.role,
-        id=agent.id or consul_names.node_id(agent.name),
+        id=agent.id or catalog_names.node_id(agent.name),
         address=agent.address,
         locality=placement.from_consul(agent.locality),
         meta=agent.meta,

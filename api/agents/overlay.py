@@ -10,18 +10,18 @@ from typing import Final
 import msgspec
 from aiohttp import web
 
-from discovery import limits
 from discovery.api.agents.overlay_hosts import OverlayReader
 from discovery.api.request.context import ALREADY_VISIBLE, JSON, Call
 from discovery.api.request.token_access import require_agent
 from discovery.api.schema import codec, requests
 from discovery.api.schema.types import TEXT, Body, Field
-from discovery.command import Delete, Put
-from discovery.consul import agent_membership
-from discovery.errors import Conflict, NotApplied, NotFound, PreconditionFailed
-from discovery.reserved_keys import openings, overlay_blocks
-from discovery.reserved_keys.overlay_blocks import Holder, Table
-from discovery.traffic.projects import Opening
+from discovery.base import limits
+from discovery.base.command import Delete, Put
+from discovery.base.errors import Conflict, NotApplied, NotFound, PreconditionFailed
+from discovery.base.reserved_keys import openings, overlay_blocks
+from discovery.base.reserved_keys.overlay_blocks import Holder, Table
+from discovery.base.traffic.projects import Opening
+from discovery.cluster.catalog import agent_membership
 
 ATTEMPTS_MAX: Final = 8
 QUERY: Final = frozenset({"range"})

@@ -5,17 +5,17 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
-from discovery.access import host_tokens
-from discovery.consul import agent_membership
-from discovery.naming.environments import namespace_in
-from discovery.registry import host_removal
-from discovery.registry.agent_directory import AgentDirectory
-from discovery.reserved_keys import openings, overlay_blocks, project_keys
-from discovery.reserved_keys.consul_records import NodeRecord
-from discovery.reserved_keys.overlay_blocks import Overlap, OverlayHost, OverlayHosts, Table
-from discovery.store import Store
-from discovery.traffic.hosts import HostNetwork
-from discovery.traffic.projects import GroupAddress, Opening
+from discovery.base.access import host_tokens
+from discovery.base.naming.environments import namespace_in
+from discovery.base.reserved_keys import openings, overlay_blocks, project_keys
+from discovery.base.reserved_keys.catalog_records import NodeRecord
+from discovery.base.reserved_keys.overlay_blocks import Overlap, OverlayHost, OverlayHosts, Table
+from discovery.base.traffic.hosts import HostNetwork
+from discovery.base.traffic.projects import GroupAddress, Opening
+from discovery.cluster.catalog import agent_membership
+from discovery.cluster.registry import host_removal
+from discovery.cluster.registry.agent_directory import AgentDirectory
+from discovery.cluster.store import Store
 
 
 class OverlayReader(NamedTuple):

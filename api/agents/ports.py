@@ -1,4 +1,4 @@
-"""The handler with which an edge reports the ports of its instances (:mod:`discovery.agent.port_watch`)."""
+"""The handler with which an edge reports the ports of its instances (:mod:`discovery.host.agent.port_watch`)."""
 
 from __future__ import annotations
 
@@ -6,15 +6,15 @@ from typing import Final
 
 from aiohttp import web
 
-from discovery import limits
 from discovery.api.agents.admission import admitted
 from discovery.api.request.context import ALREADY_VISIBLE, JSON, Call
 from discovery.api.request.token_access import require_agent
 from discovery.api.schema import codec, requests
 from discovery.api.schema.types import FLAG, TEXT, Body, Field, choice, integer_range, list_of
-from discovery.checks import live_nodes
-from discovery.command import MarkPorts, PortState
-from discovery.errors import NotFound
+from discovery.base import limits
+from discovery.base.command import MarkPorts, PortState
+from discovery.base.errors import NotFound
+from discovery.host.checks import live_nodes
 
 
 async def post(call: Call) -> web.StreamResponse:

@@ -10,18 +10,18 @@ from typing import Final, Literal
 import msgspec
 from aiohttp import web
 
-from discovery import feature_levels, limits
 from discovery.api.request.context import ALREADY_VISIBLE, JSON, Call
 from discovery.api.request.pagination import in_slices
 from discovery.api.request.token_access import require_agent
 from discovery.api.schema import codec, requests
 from discovery.api.schema.types import FLAG, NAME_SCHEMA, TEXT, Body, Field, Kind, list_of, map_of
-from discovery.errors import Conflict, NotApplied, NotFound, PreconditionFailed
-from discovery.model import REPLICATED, STATUSES, Instance, is_name
-from discovery.registry.projects import Copies, Plan, Projects, services_in
-from discovery.traffic import holds
-from discovery.traffic.projects import ContainerService
-from discovery.traffic.roles import Project, RoleRequest, Roles
+from discovery.base import feature_levels, limits
+from discovery.base.errors import Conflict, NotApplied, NotFound, PreconditionFailed
+from discovery.base.model import REPLICATED, STATUSES, Instance, is_name
+from discovery.base.traffic import holds
+from discovery.base.traffic.projects import ContainerService
+from discovery.base.traffic.roles import Project, RoleRequest, Roles
+from discovery.cluster.registry.projects import Copies, Plan, Projects, services_in
 
 ATTEMPTS_MAX: Final = 8
 

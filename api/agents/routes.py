@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Final
 
-from discovery import limits
 from discovery.api.agents import (
     check_results,
     corrections,
@@ -15,16 +14,17 @@ from discovery.api.agents import (
     ports,
     projects,
     settings,
-    traefik,
     vouchers,
 )
 from discovery.api.handlers import calls
 from discovery.api.request.facts import Fact
 from discovery.api.request.router import Endpoint, Route, for_operators
-from discovery.registry import topics
-from discovery.reserved_keys.agents import ClusterSettings, Registration
-from discovery.reserved_keys.overlay_blocks import OverlayHosts
-from discovery.traffic.roles import Roles
+from discovery.base import limits
+from discovery.base.reserved_keys.agents import ClusterSettings, Registration
+from discovery.base.reserved_keys.overlay_blocks import OverlayHosts
+from discovery.base.traffic.roles import Roles
+from discovery.cluster.registry import topics
+from discovery.integrations.traefik import reports as traefik
 
 ROUTES: Final = (
     Route.of(

@@ -1,18 +1,18 @@
 """Find out whether a process has outlived its instance, where its registration cannot show that.
 
-The store applies the rule (:func:`discovery.traffic.holds.is_same_process`). Agents and heartbeats can know more
+The store applies the rule (:func:`discovery.base.traffic.holds.is_same_process`). Agents and heartbeats can know more
 than the store does, and the command ``ExpectReturn`` tells it.
 """
 
 from __future__ import annotations
 
-from discovery.agent import entries
-from discovery.agent.entries import Correction
-from discovery.command import ExpectReturn
-from discovery.model import Instance
-from discovery.reserved_keys import core_keys
-from discovery.store import Store
-from discovery.traffic import holds
+from discovery.base.command import ExpectReturn
+from discovery.base.model import Instance
+from discovery.base.reserved_keys import core_keys
+from discovery.base.traffic import holds
+from discovery.cluster.store import Store
+from discovery.host.agent import entries
+from discovery.host.agent.entries import Correction
 
 
 def before_restoration(store: Store, correction: Correction) -> list[ExpectReturn]:

@@ -10,11 +10,11 @@ from aiohttp import web
 from discovery.api.request.context import Call
 from discovery.api.schema import codec
 from discovery.api.schema.types import FLAG, Body, Field, Kind, choice
-from discovery.command import Put
-from discovery.errors import NotApplied, PreconditionFailed
-from discovery.registry import topics
-from discovery.registry.topics import Topic
-from discovery.reserved_keys.agents import SETTINGS_KEY, ClusterSettings, stored_flags, stored_settings
+from discovery.base.command import Put
+from discovery.base.errors import NotApplied, PreconditionFailed
+from discovery.base.reserved_keys.agents import SETTINGS_KEY, ClusterSettings, stored_flags, stored_settings
+from discovery.cluster.registry import topics
+from discovery.cluster.registry.topics import Topic
 
 ATTEMPTS_MAX: Final = 8
 

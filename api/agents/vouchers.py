@@ -14,17 +14,17 @@ import msgspec
 from aiohttp import hdrs, web
 from msgspec.structs import replace
 
-from discovery.access import acl, token_lifecycle
-from discovery.access.token_lifecycle import voucher_subject
 from discovery.api.handlers import tokens
 from discovery.api.request.context import UNCACHED_WRITE, Call
 from discovery.api.request.token_access import require_agent
 from discovery.api.schema import requests
-from discovery.errors import Forbidden, Unauthorized
-from discovery.model import Token
-from discovery.registry.token_index import INVALID_VOUCHER, token_of_voucher
-from discovery.reserved_keys.agents import FILE_CLIENT, Caller
-from discovery.security.tokens import new_key
+from discovery.base.access import acl, token_lifecycle
+from discovery.base.access.token_lifecycle import voucher_subject
+from discovery.base.credentials.tokens import new_key
+from discovery.base.errors import Forbidden, Unauthorized
+from discovery.base.model import Token
+from discovery.base.reserved_keys.agents import FILE_CLIENT, Caller
+from discovery.cluster.registry.token_index import INVALID_VOUCHER, token_of_voucher
 
 
 class Issued(msgspec.Struct):

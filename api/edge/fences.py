@@ -13,9 +13,9 @@ from typing import Final
 from discovery.api.edge.upstream import Reply
 from discovery.api.request.context import REVISION
 from discovery.api.request.fence import OUTDATED_STATUS, Fence
-from discovery.errors import NotApplied
-from discovery.registry.write_locks import WriteLocks
-from discovery.store import Store
+from discovery.base.errors import NotApplied
+from discovery.cluster.registry.write_locks import WriteLocks
+from discovery.cluster.store import Store
 
 CHECKS_MAX: Final = 10_000
 ATTEMPTS_MAX: Final = 5

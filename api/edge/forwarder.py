@@ -13,8 +13,6 @@ import aiohttp
 import msgspec
 from aiohttp import hdrs, web
 
-from discovery import limits
-from discovery.access import acl
 from discovery.api.auth import CONSUL_PREFIX, Authorizer, request_token
 from discovery.api.caller import ANONYMOUS
 from discovery.api.edge import renewals
@@ -40,15 +38,17 @@ from discovery.api.request.facts import Fact
 from discovery.api.request.fence import Fence
 from discovery.api.request.router import Endpoint
 from discovery.api.schema import codec
-from discovery.errors import Conflict, Forbidden, NotApplied, Overloaded, ServerError, Unavailable
-from discovery.model import Token, lease_text
-from discovery.registry.served import ServedRegistry
-from discovery.registry.topics import ANYTHING
-from discovery.reserved_keys.agents import TTL_MS
-from discovery.system import resources
+from discovery.base import limits
+from discovery.base.access import acl
+from discovery.base.errors import Conflict, Forbidden, NotApplied, Overloaded, ServerError, Unavailable
+from discovery.base.model import Token, lease_text
+from discovery.base.reserved_keys.agents import TTL_MS
+from discovery.base.system import resources
+from discovery.cluster.registry.served import ServedRegistry
+from discovery.cluster.registry.topics import ANYTHING
 
 if TYPE_CHECKING:
-    from discovery.agent.loop import AgentLoop
+    from discovery.host.agent.loop import AgentLoop
 
 RETRY_S: Final = 5.0  # long enough for an election or the restart of a node
 LAST_READ_TIMEOUT_S: Final = 2.0  # how long a forwarded blocking query may delay a shutdown

@@ -12,16 +12,16 @@ from typing import Final
 
 from aiohttp import hdrs
 
-from discovery import feature_levels
-from discovery.access import acl
 from discovery.api import caller as callers
 from discovery.api.auth import Authorizer, request_token
 from discovery.api.caller import AGENT, AGENT_TOKEN, ANONYMOUS, HOPS
 from discovery.api.http.problem import BadRequest
 from discovery.api.request.context import AGENT_HELD, AGENT_LOCK, CLIENT, IDEMPOTENCY_KEY, LEVEL, Call
-from discovery.errors import NotApplied
-from discovery.model import Token, is_host_name
-from discovery.security import tokens
+from discovery.base import feature_levels
+from discovery.base.access import acl
+from discovery.base.credentials import tokens
+from discovery.base.errors import NotApplied
+from discovery.base.model import Token, is_host_name
 
 HOPS_MAX: Final = 8
 _CONSUL_PREFIX: Final = "x-consul-"

@@ -19,7 +19,7 @@ from discovery.api.request.facts import Fact
 from discovery.api.request.router import Endpoint, Route
 from discovery.api.schema import views
 from discovery.api.schema.types import LEASE_ID, Body, Field, list_of
-from discovery.errors import ClientError, RegistryError
+from discovery.base.errors import ClientError, RegistryError
 
 PATH: Final = "/api/v1/renewals"
 BATCH_ITEMS_MAX: Final = 1_000

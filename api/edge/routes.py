@@ -13,8 +13,8 @@ from discovery.api.edge.forwarder import Forwarder, require_copy
 from discovery.api.request.context import Call
 from discovery.api.request.facts import Fact
 from discovery.api.request.router import Endpoint, Route
-from discovery.registry.served import ServedRegistry
-from discovery.reserved_keys import edge_keys
+from discovery.base.reserved_keys import edge_keys
+from discovery.cluster.registry.served import ServedRegistry
 
 
 def at_edge(forwarder: Forwarder, route: Route, method: str, endpoint: Endpoint) -> Endpoint:

@@ -19,12 +19,20 @@ import msgspec
 from aiohttp import hdrs
 from yarl import URL
 
-from discovery import limits
-from discovery.errors import BY_CODE, ClientError, FieldError, NotApplied, OutcomeUnknown, Overloaded, RegistryError
-from discovery.registry import forwarded
-from discovery.retry.backoff import retry_delay_s
-from discovery.retry.server_list import ServerList
-from discovery.security import client_tls
+from discovery.base import limits
+from discovery.base.credentials import client_tls
+from discovery.base.errors import (
+    BY_CODE,
+    ClientError,
+    FieldError,
+    NotApplied,
+    OutcomeUnknown,
+    Overloaded,
+    RegistryError,
+)
+from discovery.base.retry.backoff import retry_delay_s
+from discovery.base.retry.server_list import ServerList
+from discovery.cluster.registry import forwarded
 
 HISTORY: Final = "X-Registry-History"
 REPEATED: Final = "X-Registry-Repeated"

@@ -7,12 +7,12 @@ from collections.abc import Awaitable, Callable, Collection, Mapping
 from typing import Final
 
 from discovery.api.request.context import Call
-from discovery.errors import Conflict
-from discovery.model import REPLICATED, Service
-from discovery.registry.agent_contacts import Lag, NodeRegistry
-from discovery.registry.projects import Projects
-from discovery.reserved_keys.agents import HEARTBEAT_S
-from discovery.text import brief
+from discovery.base.errors import Conflict
+from discovery.base.model import REPLICATED, Service
+from discovery.base.reserved_keys.agents import HEARTBEAT_S
+from discovery.base.text import brief
+from discovery.cluster.registry.agent_contacts import Lag, NodeRegistry
+from discovery.cluster.registry.projects import Projects
 
 SILENT_S_MAX: Final = 2.25 * HEARTBEAT_S  # an edge skips one heartbeat when it sends a new description
 POLL_S: Final = 0.2  # an edge reports to only one node, and the others have to ask that

@@ -10,15 +10,15 @@ from urllib.parse import unquote
 import msgspec
 from aiohttp import web
 
-from discovery.access import actors
 from discovery.api.handlers import topics
 from discovery.api.request.context import Call
 from discovery.api.request.pagination import PAGE_QUERY, SCAN_STEP, in_slices, page_of, take_page
 from discovery.api.request.router import Route, for_operators
 from discovery.api.schema import codec, views
-from discovery.command import AuditKind
-from discovery.reserved_keys import consul_names
-from discovery.store.tables.audit import KINDS, AuditRecord, AuditTrail, by_id, capacity, size_of
+from discovery.base.access import actors
+from discovery.base.command import AuditKind
+from discovery.base.reserved_keys import catalog_names
+from discovery.cluster.store.tables.audit import KINDS, AuditRecord, AuditTrail, by_id, capacity, size_of
 
 QUERY: Final = PAGE_QUERY | {"kind", "actor", "name", "from", "to"}
 
@@ -78,8 +78,8 @@ class _Filter(msgspec.Struct, frozen=True):
 def _has_name(record: AuditRecord, prefix: str) -> bool:
     """Return whether a record is about a name with the prefix. A Consul key also goes by its own name."""
     own_names = [record.name]
-    if record.name.startswith(consul_names.KV):
-        own_names.append(unquote(record.name.removeprefix(consul_names.KV)))
+    if record.name.startswith(catalog_names.KV):
+        own_names.append(unquote(record.name.removeprefix(catalog_names.KV)))
     if record.kind == "key" and record.detail and record.name.endswith("*"):  # the deletion of many keys
         return any(name.startswith(prefix) or prefix.startswith(name[:-1]) for name in own_names)
     return any(name.startswith(prefix) for name in own_names)

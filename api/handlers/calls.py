@@ -9,17 +9,17 @@ from typing import Final, cast, get_args
 import msgspec
 from aiohttp import web
 
-from discovery import limits
-from discovery.access.acl import EVERYTHING
 from discovery.api.request.context import ALREADY_VISIBLE, JSON, Call
 from discovery.api.request.pagination import in_slices
 from discovery.api.request.token_access import require_agent
 from discovery.api.schema import codec, requests
 from discovery.api.schema.types import FLAG, TEXT, Body, Field, Kind, choice, integer_range, list_of
-from discovery.registry.agent_contacts import NodeRegistry
-from discovery.registry.outages import metric_header
-from discovery.traffic import reach
-from discovery.traffic.calls import OTHER_PORTS, CallerName, Reason, Tally, Update
+from discovery.base import limits
+from discovery.base.access.acl import EVERYTHING
+from discovery.base.traffic import reach
+from discovery.base.traffic.calls import OTHER_PORTS, CallerName, Reason, Tally, Update
+from discovery.cluster.registry.agent_contacts import NodeRegistry
+from discovery.cluster.registry.outages import metric_header
 
 QUERY: Final = frozenset({"namespace", "service"})
 _HIDDEN: Final = CallerName("hidden")

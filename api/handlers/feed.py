@@ -1,6 +1,6 @@
 """``GET /api/v1/feed``: the stream of changes that keeps an edge up to date.
 
-:mod:`discovery.feed.edge_frames` defines the format.
+:mod:`discovery.cluster.feed.edge_frames` defines the format.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from discovery.api.request import edge_level
 from discovery.api.request.context import REVISION, ZONE, Call
 from discovery.api.request.router import Endpoint, Route
 from discovery.api.watch.encoding import Format
-from discovery.errors import Unavailable
-from discovery.feed import edge_frames
-from discovery.registry import topics
-from discovery.reserved_keys import edge_keys
-from discovery.reserved_keys.agents import SETTINGS_KEY
+from discovery.base.errors import Unavailable
+from discovery.base.reserved_keys import edge_keys
+from discovery.base.reserved_keys.agents import SETTINGS_KEY
+from discovery.cluster.feed import edge_frames
+from discovery.cluster.registry import topics
 
 QUERY: Final = frozenset({"since", "history"})
 

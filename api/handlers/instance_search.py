@@ -14,15 +14,15 @@ import msgspec
 from discovery.api.request.context import Call
 from discovery.api.request.pagination import SCAN_STEP, SLICE, names_after
 from discovery.api.schema import codec, requests
-from discovery.consul import agent_membership
-from discovery.model import Instance, InstanceRecord
-from discovery.naming import sites
-from discovery.reserved_keys import consul_names, service_addresses
-from discovery.reserved_keys.agents import PERMISSION_TARGET
-from discovery.store import Store
-from discovery.store.tables.instance_index import INDEXED_META, Names
-from discovery.traffic.reach import CLUSTER_ADDRESS, HOST_ADDRESS
-from discovery.validation import address_rules, name_rules
+from discovery.base.model import Instance, InstanceRecord
+from discovery.base.naming import sites
+from discovery.base.reserved_keys import catalog_names, service_addresses
+from discovery.base.reserved_keys.agents import PERMISSION_TARGET
+from discovery.base.traffic.reach import CLUSTER_ADDRESS, HOST_ADDRESS
+from discovery.base.validation import address_rules, name_rules
+from discovery.cluster.catalog import agent_membership
+from discovery.cluster.store import Store
+from discovery.cluster.store.tables.instance_index import INDEXED_META, Names
 
 CANDIDATES_MAX: Final = 5_000  # sorting more would stall the event loop, and a scan soon fills a page with so many
 
@@ -166,7 +166,7 @@ def service_address(store: Store, namespace: str, service: str, wanted: str | No
 
 def can_read_agents(call: Call) -> bool:
     """Return whether the client may know the agents and their addresses."""
-    return call.access.allows_any_in("read", consul_names.NAMESPACE) or call.access.allows("read", PERMISSION_TARGET)
+    return call.access.allows_any_in("read", catalog_names.NAMESPACE) or call.access.allows("read", PERMISSION_TARGET)
 
 
 def _meta(call: Call) -> tuple[str, str] | None:

@@ -14,9 +14,6 @@ from typing import Annotated, Final, get_args
 import msgspec
 from aiohttp import web
 
-from discovery import limits
-from discovery.access import acl
-from discovery.access.acl import AccessTarget
 from discovery.api.handlers import instance_search
 from discovery.api.http import read_budget
 from discovery.api.request import containers, loopback, suspects
@@ -28,20 +25,23 @@ from discovery.api.schema import checks, codec, requests, resubmission, views
 from discovery.api.schema.requests import Registration
 from discovery.api.schema.responses import Heartbeats
 from discovery.api.schema.types import Body, Field, Kind, list_of
-from discovery.command import Deregister, DeregisterReason, Register, Written
-from discovery.consul.check_definition import require_own_targets, targets_are_limited
-from discovery.errors import FieldError, Forbidden, HolderConflict, NotFound
-from discovery.lease.heartbeats import Beat, Records
-from discovery.lease.ids import new_lease_id
-from discovery.model import Instance, InstanceRecord, Lease, Service
-from discovery.registry import tracker_meta
-from discovery.registry.agent_directory import AgentDirectory
-from discovery.reserved_keys import consul_names, sync_keys
-from discovery.store import Store
-from discovery.store.tables.catalog import mirror_size
-from discovery.traffic import meta_keys, placement
-from discovery.traffic.reach import CONTAINER_ID
-from discovery.validation import name_rules
+from discovery.base import limits
+from discovery.base.access import acl
+from discovery.base.access.acl import AccessTarget
+from discovery.base.command import Deregister, DeregisterReason, Register, Written
+from discovery.base.errors import FieldError, Forbidden, HolderConflict, NotFound
+from discovery.base.model import Instance, InstanceRecord, Lease, Service
+from discovery.base.reserved_keys import catalog_names, sync_keys
+from discovery.base.traffic import meta_keys, placement
+from discovery.base.traffic.reach import CONTAINER_ID
+from discovery.base.validation import name_rules
+from discovery.cluster.catalog.check_definition import require_own_targets, targets_are_limited
+from discovery.cluster.lease.heartbeats import Beat, Records
+from discovery.cluster.lease.ids import new_lease_id
+from discovery.cluster.registry import tracker_meta
+from discovery.cluster.registry.agent_directory import AgentDirectory
+from discovery.cluster.store import Store
+from discovery.cluster.store.tables.catalog import mirror_size
 
 LIST_QUERY: Final = frozenset({"status", "tag", "meta"})
 REASONS: Final[tuple[DeregisterReason, ...]] = get_args(DeregisterReason)
@@ -155,7 +155,7 @@ def _authorize_other_names(call: Call, spec: Instance) -> None:
         if key not in meta_keys.OTHER_NAMES:
             continue
         for name in names.split(","):
-            service = consul_names.labels(name.strip())[-1]
+            service = catalog_names.labels(name.strip())[-1]
             try:
                 call.require("register", AccessTarget(spec.namespace, service))
             except Forbidden as error:

@@ -8,8 +8,6 @@ from typing import Any, Final, cast
 
 from aiohttp import web
 
-from discovery import limits
-from discovery.access.acl import EVERYTHING, AccessTarget, Permission
 from discovery.api.request.context import BYTES, Call
 from discovery.api.request.pagination import folder_of, in_slices, one_key_per_folder, page_of, take_page
 from discovery.api.schema import codec, views
@@ -27,12 +25,14 @@ from discovery.api.schema.types import (
     list_of,
     nullable,
 )
-from discovery.checks import redaction
-from discovery.command import Compare, Delete, Get, Put, Txn, TxnOp
-from discovery.errors import NotFound, TooLarge
-from discovery.model import KeyRecord, lease_text
-from discovery.reserved_keys import core_keys, own_keys, sync_keys
-from discovery.validation import key_rules
+from discovery.base import limits
+from discovery.base.access.acl import EVERYTHING, AccessTarget, Permission
+from discovery.base.command import Compare, Delete, Get, Put, Txn, TxnOp
+from discovery.base.errors import NotFound, TooLarge
+from discovery.base.model import KeyRecord, lease_text
+from discovery.base.reserved_keys import core_keys, own_keys, sync_keys
+from discovery.base.validation import key_rules
+from discovery.cluster.catalog.checks import redaction
 
 _LIST_QUERY: Final = ("limit", "after", "folders", "value_bytes")
 GET_QUERY: Final = frozenset({"prefix", *_LIST_QUERY})

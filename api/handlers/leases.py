@@ -7,16 +7,16 @@ from typing import Final
 
 from aiohttp import web
 
-from discovery import limits
-from discovery.access.acl import AccessTarget
 from discovery.api.request.context import Call
 from discovery.api.schema import codec, requests, views
 from discovery.api.schema.responses import Granted, LeaseState, Remaining
 from discovery.api.schema.types import LEASE_TTL, Body, Field
-from discovery.command import Grant, Revoke
-from discovery.errors import NotFound
-from discovery.lease.ids import new_lease_id
-from discovery.model import InstanceRecord, lease_text
+from discovery.base import limits
+from discovery.base.access.acl import AccessTarget
+from discovery.base.command import Grant, Revoke
+from discovery.base.errors import NotFound
+from discovery.base.model import InstanceRecord, lease_text
+from discovery.cluster.lease.ids import new_lease_id
 
 REMAINING_QUERY: Final = frozenset({"instances"})
 GRANT: Final = Body({"ttl": Field(LEASE_TTL, required=True)})

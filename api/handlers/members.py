@@ -8,16 +8,16 @@ from urllib.parse import urlsplit
 
 from aiohttp import web
 
-from discovery.access import host_tokens
 from discovery.api.handlers import operator
 from discovery.api.request.context import ALREADY_VISIBLE, JSON, Call
 from discovery.api.schema import codec, requests
 from discovery.api.schema.types import FLAG, TEXT, Body, Field, Kind, described
-from discovery.config.addresses import HOST_NAME, PEER_RULE, WILDCARDS, listen_address, split_address
-from discovery.errors import NotApplied, NotFound
-from discovery.registry import host_removal
-from discovery.reserved_keys import core_keys
-from discovery.store.tables import agent_records
+from discovery.base.access import host_tokens
+from discovery.base.config.addresses import HOST_NAME, PEER_RULE, WILDCARDS, listen_address, split_address
+from discovery.base.errors import NotApplied, NotFound
+from discovery.base.reserved_keys import core_keys
+from discovery.cluster.registry import host_removal
+from discovery.cluster.store.tables import agent_records
 
 _URL_RULE: Final = "must be a URL such as http://10.0.0.1:8500"
 

@@ -13,8 +13,6 @@ from typing import Final
 from aiohttp import web
 from msgspec.structs import replace
 
-from discovery import limits
-from discovery.access.acl import EVERYTHING, AccessTarget
 from discovery.api.handlers import calls, outages, topics
 from discovery.api.http import read_budget
 from discovery.api.request import blocking
@@ -24,15 +22,17 @@ from discovery.api.request.pagination import SLICE
 from discovery.api.request.router import Endpoint, Route
 from discovery.api.schema import codec, views
 from discovery.api.schema.responses import Cluster, Health, Member, Quota, Role, SuspectInstance, Suspects
-from discovery.conditions import Condition
-from discovery.errors import FieldError, Unavailable
-from discovery.model import Event
-from discovery.naming import sites
-from discovery.raft.protocol.types import MemberStatus
-from discovery.registry.metrics import conditions_of
-from discovery.registry.topics import index_of
-from discovery.traffic import health
-from discovery.validation import name_rules
+from discovery.base import limits
+from discovery.base.access.acl import EVERYTHING, AccessTarget
+from discovery.base.conditions import Condition
+from discovery.base.errors import FieldError, Unavailable
+from discovery.base.model import Event
+from discovery.base.naming import sites
+from discovery.base.traffic import health
+from discovery.base.validation import name_rules
+from discovery.cluster.raft.protocol.types import MemberStatus
+from discovery.cluster.registry.metrics import conditions_of
+from discovery.cluster.registry.topics import index_of
 
 EVENTS_QUERY: Final = frozenset({"namespace", "service", "id", "site", "since", "limit", "marks"})
 RESOLVE_QUERY: Final = frozenset({"name", "type", "client"})

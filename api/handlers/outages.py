@@ -8,16 +8,16 @@ from typing import Literal
 import msgspec
 from aiohttp import web
 
-from discovery.access.acl import EVERYTHING, AccessTarget
 from discovery.api.http import read_budget
 from discovery.api.request.context import Call
 from discovery.api.request.pagination import SLICE, in_slices
 from discovery.api.schema import views
-from discovery.command import Dismiss
-from discovery.model import OWN_SERVICE
-from discovery.registry.outages import COUNTED, STATES, ServiceHealth, Survey, failed_suspects, is_surveyed
-from discovery.store import Store
-from discovery.store.tables.instance_index import Names
+from discovery.base.access.acl import EVERYTHING, AccessTarget
+from discovery.base.command import Dismiss
+from discovery.base.model import OWN_SERVICE
+from discovery.cluster.registry.outages import COUNTED, STATES, ServiceHealth, Survey, failed_suspects, is_surveyed
+from discovery.cluster.store import Store
+from discovery.cluster.store.tables.instance_index import Names
 
 
 class Outage(msgspec.Struct):

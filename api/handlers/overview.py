@@ -13,7 +13,6 @@ import msgspec
 from aiohttp import web
 from msgspec.structs import replace
 
-from discovery import limits
 from discovery.api.handlers import audit, instances, outages, topics
 from discovery.api.handlers.instance_search import can_read_agents, service_address, service_at
 from discovery.api.http import read_budget
@@ -33,13 +32,14 @@ from discovery.api.request.listing_cache import SharedListing, keep
 from discovery.api.request.pagination import PAGE_QUERY, SCAN_STEP, in_slices, page_of, take_page
 from discovery.api.request.search import FailedSuspect, Row, Search, row_of, state_of
 from discovery.api.schema import codec, views
-from discovery.checks.redaction import public_output
-from discovery.model import OWN_SERVICE, Event, InstanceRecord
-from discovery.naming import sites
-from discovery.registry.topics import Topic
-from discovery.reserved_keys import consul_names
-from discovery.store.tables.catalog import settings_size
-from discovery.syntax import inputs
+from discovery.base import limits
+from discovery.base.model import OWN_SERVICE, Event, InstanceRecord
+from discovery.base.naming import sites
+from discovery.base.reserved_keys import catalog_names
+from discovery.base.syntax import inputs
+from discovery.cluster.catalog.checks.redaction import public_output
+from discovery.cluster.registry.topics import Topic
+from discovery.cluster.store.tables.catalog import settings_size
 
 QUERY: Final = frozenset({"overview", "service", "services", "search", "id", "from"})
 _COMMON_QUERY: Final = frozenset({"overview", "namespace", "from", "consistency", "index", "wait"})
@@ -367,7 +367,7 @@ async def _on_host(call: Call, host: str) -> list[InstanceRecord]:
     limit = page_of(call).limit
     scope = _scope(call)
     address = _agent_addresses(call).get(host, "")
-    mirrored = [(consul_names.NAMESPACE, *names) for names in store.mirrored_nodes.get(host, ())]
+    mirrored = [(catalog_names.NAMESPACE, *names) for names in store.mirrored_nodes.get(host, ())]
     candidates = {(*OWN_SERVICE, host), *store.names_at(host.lower(), address), *mirrored}
     suspects = outages.suspects_now(call)
     first: list[tuple[bool, tuple[str, ...], InstanceRecord]] = []

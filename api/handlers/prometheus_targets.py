@@ -19,16 +19,16 @@ from discovery.api.request.context import JSON, Call
 from discovery.api.request.pagination import in_slices
 from discovery.api.schema import codec
 from discovery.api.schema.types import choice
-from discovery.errors import Unavailable
-from discovery.model import STATUSES, Instance, InstanceRecord, Port
-from discovery.naming import sites
-from discovery.registry.topics import Topic, index_of
-from discovery.store import Store
-from discovery.syntax import inputs
-from discovery.traffic import container_meta, projects, reach, traefik
-from discovery.traffic.hosts import record_seen_from
-from discovery.traffic.networks import routed_addresses
-from discovery.traffic.socket_owners import FAMILIES, Family, Owners, Rank, by_family, preferred
+from discovery.base.errors import Unavailable
+from discovery.base.model import STATUSES, Instance, InstanceRecord, Port
+from discovery.base.naming import sites
+from discovery.base.syntax import inputs
+from discovery.base.traffic import container_meta, projects, reach, traefik
+from discovery.base.traffic.hosts import record_seen_from
+from discovery.base.traffic.networks import routed_addresses
+from discovery.base.traffic.socket_owners import FAMILIES, Family, Owners, Rank, by_family, preferred
+from discovery.cluster.registry.topics import Topic, index_of
+from discovery.cluster.store import Store
 
 QUERY: Final = frozenset({"namespace", "service", "port", "family"}) | instances.LIST_QUERY
 PREFIX: Final = "__meta_discovery_"

@@ -15,8 +15,6 @@ from typing import Any, Final
 import msgspec
 from aiohttp import hdrs, web
 
-from discovery import limits
-from discovery.access.acl import AccessTarget
 from discovery.api.handlers import instances
 from discovery.api.http import problem
 from discovery.api.request import containers
@@ -24,8 +22,18 @@ from discovery.api.request.context import Call
 from discovery.api.schema import codec, requests
 from discovery.api.schema.responses import RegistrationResult, Registrations
 from discovery.api.schema.types import ANYTHING, LEASE_ID, TEXT, Body, Field, Kind, integer_range, list_of
-from discovery.command import Idempotency, Txn, Written
-from discovery.errors import Forbidden, OutcomeUnknown, Overloaded, RegistryError, ServerError, TooLarge, Unauthorized
+from discovery.base import limits
+from discovery.base.access.acl import AccessTarget
+from discovery.base.command import Idempotency, Txn, Written
+from discovery.base.errors import (
+    Forbidden,
+    OutcomeUnknown,
+    Overloaded,
+    RegistryError,
+    ServerError,
+    TooLarge,
+    Unauthorized,
+)
 
 CHUNK_ITEMS: Final = 200
 """Items that are proposed together. This bounds a request's share of the event loop and of the proposal queue."""

@@ -12,8 +12,8 @@ from discovery.api.request.context import ALREADY_VISIBLE, Call
 from discovery.api.request.router import Route, for_operators
 from discovery.api.schema import codec
 from discovery.api.schema.types import FLAG, TEXT, Body, Field, choice
-from discovery.errors import Unavailable
-from discovery.security.rotation_plan import STEP_RPC, Credential, Progress, StepRequest
+from discovery.base.credentials.rotation_plan import STEP_RPC, Credential, Progress, StepRequest
+from discovery.base.errors import Unavailable
 
 STEP_TIMEOUT_S: Final = 9.0
 STEP: Final = Body(

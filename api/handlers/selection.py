@@ -12,7 +12,6 @@ from typing import Final, NamedTuple
 from aiohttp import web
 from msgspec.structs import replace
 
-from discovery import service_settings
 from discovery.api.handlers import instance_search, instances, topics
 from discovery.api.http import read_budget
 from discovery.api.request import candidate_cache, suspects
@@ -21,19 +20,20 @@ from discovery.api.request.context import Call
 from discovery.api.request.pagination import PAGE_QUERY, SCAN_STEP, SLICE, Page, in_slices, page_of, take_page
 from discovery.api.schema import codec, requests
 from discovery.api.schema.responses import Selection, SelectionGroup, SelectionOutcome
-from discovery.model import InstanceRecord, Policy, Service
-from discovery.naming import sites
-from discovery.registry.sized_cache import changed_instances
-from discovery.registry.topics import Topic, index_of, service_sites
-from discovery.registry.topics import service as service_topic
-from discovery.reserved_keys.agents import LOCALITY_RULE, is_locality
-from discovery.traffic import selection
-from discovery.traffic.health import is_published
-from discovery.traffic.hosts import record_seen_from
-from discovery.traffic.reach import Viewpoint
-from discovery.traffic.selection import Decision, Group, Position, Profile, Step
-from discovery.traffic.selection_outcome import outcomes
-from discovery.validation import address_rules, name_rules, number_rules
+from discovery.base import service_settings
+from discovery.base.model import InstanceRecord, Policy, Service
+from discovery.base.naming import sites
+from discovery.base.reserved_keys.agents import LOCALITY_RULE, is_locality
+from discovery.base.traffic import selection
+from discovery.base.traffic.health import is_published
+from discovery.base.traffic.hosts import record_seen_from
+from discovery.base.traffic.reach import Viewpoint
+from discovery.base.traffic.selection import Decision, Group, Position, Profile, Step
+from discovery.base.traffic.selection_outcome import outcomes
+from discovery.base.validation import address_rules, name_rules, number_rules
+from discovery.cluster.registry.sized_cache import changed_instances
+from discovery.cluster.registry.topics import Topic, index_of, service_sites
+from discovery.cluster.registry.topics import service as service_topic
 
 QUERY: Final = PAGE_QUERY | {"tag", "meta", "port", "host", "locality", "id", "site", "split", "weight"}
 _STALE_STEP: Final = selection.Step("suspect", "No suspect instance is left out, because this server is stale.")

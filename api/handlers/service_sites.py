@@ -8,9 +8,9 @@ from aiohttp import web
 
 from discovery.api.request.context import Call
 from discovery.api.schema import codec, requests
-from discovery.naming import sites
-from discovery.registry import topics
-from discovery.registry.topics import Topic, index_of
+from discovery.base.naming import sites
+from discovery.cluster.registry import topics
+from discovery.cluster.registry.topics import Topic, index_of
 
 
 class SiteCount(TypedDict):

@@ -9,22 +9,22 @@ from typing import Final
 from aiohttp import hdrs, web
 from msgspec.structs import replace
 
-from discovery import limits, service_settings
-from discovery.access import mesh
-from discovery.access.acl import permission_error
 from discovery.api.handlers import active_host, topics
 from discovery.api.request.context import Call
 from discovery.api.request.pagination import filter_names, in_slices, names_after, page_of, take_page
 from discovery.api.schema import codec, requests, views
 from discovery.api.schema.responses import Namespaces, ServiceCount
-from discovery.command import DeleteService, Written
-from discovery.errors import Conflict, InvalidInput, NotApplied, NotFound, PreconditionFailed, RegistryError
-from discovery.model import Service, ServiceRecord
-from discovery.registry import address_release
-from discovery.registry.topics import index_of
-from discovery.reserved_keys import service_addresses
-from discovery.store import Store
-from discovery.text import brief
+from discovery.base import limits, service_settings
+from discovery.base.access import mesh
+from discovery.base.access.acl import permission_error
+from discovery.base.command import DeleteService, Written
+from discovery.base.errors import Conflict, InvalidInput, NotApplied, NotFound, PreconditionFailed, RegistryError
+from discovery.base.model import Service, ServiceRecord
+from discovery.base.reserved_keys import service_addresses
+from discovery.base.text import brief
+from discovery.cluster.registry import address_release
+from discovery.cluster.registry.topics import index_of
+from discovery.cluster.store import Store
 
 _PRECONDITIONS: Final = (hdrs.IF_MATCH, hdrs.IF_NONE_MATCH)
 

@@ -21,19 +21,27 @@ import msgspec
 from aiohttp import hdrs, web
 
 import discovery
-from discovery import feature_levels, limits
 from discovery.api.http.body import stream_body
 from discovery.api.http.chunked import aborting_on_error
 from discovery.api.http.problem import RequestTimeout
 from discovery.api.request.context import BYTES, REVISION, Call
 from discovery.api.schema import views
-from discovery.command import Command, Idempotency, Stage, Switch, Unstage, Written
-from discovery.errors import Conflict, CorruptData, InvalidInput, NotApplied, OutcomeUnknown, Overloaded, RegistryError
-from discovery.lease.ids import new_lease_id
-from discovery.registry import restored_tokens
-from discovery.store import Snapshot, Store
-from discovery.store.snapshot import backup
-from discovery.store.tables import lineage
+from discovery.base import feature_levels, limits
+from discovery.base.command import Command, Idempotency, Stage, Switch, Unstage, Written
+from discovery.base.errors import (
+    Conflict,
+    CorruptData,
+    InvalidInput,
+    NotApplied,
+    OutcomeUnknown,
+    Overloaded,
+    RegistryError,
+)
+from discovery.cluster.lease.ids import new_lease_id
+from discovery.cluster.registry import restored_tokens
+from discovery.cluster.store import Snapshot, Store
+from discovery.cluster.store.snapshot import backup
+from discovery.cluster.store.tables import lineage
 
 logger: Final = logging.getLogger(__name__)
 

@@ -9,8 +9,6 @@ from typing import Any, Final
 from aiohttp import web
 from msgspec.structs import replace
 
-from discovery import limits
-from discovery.access import acl, join_token, token_lifecycle
 from discovery.api.handlers import topics
 from discovery.api.request.context import IDEMPOTENCY_KEY, Call
 from discovery.api.request.facts import Fact
@@ -20,13 +18,15 @@ from discovery.api.schema import codec, views
 from discovery.api.schema.requests import LABEL
 from discovery.api.schema.responses import NewToken, OldSecretView, RevokedToken, RotatedToken, Tokens, TokenView
 from discovery.api.schema.types import DURATION, TEXT, Body, Field, Kind, described, list_of, nullable
-from discovery.command import DropToken, PutToken, ReplaceToken, Written
-from discovery.errors import Conflict, InvalidInput, NotApplied, NotFound, PreconditionFailed
-from discovery.model import Token
-from discovery.registry.clocks import cluster_time
-from discovery.reserved_keys import consul_names
-from discovery.security import tokens
-from discovery.validation import token_rules
+from discovery.base import limits
+from discovery.base.access import acl, join_token, token_lifecycle
+from discovery.base.command import DropToken, PutToken, ReplaceToken, Written
+from discovery.base.credentials import tokens
+from discovery.base.errors import Conflict, InvalidInput, NotApplied, NotFound, PreconditionFailed
+from discovery.base.model import Token
+from discovery.base.reserved_keys import catalog_names
+from discovery.base.validation import token_rules
+from discovery.cluster.registry.clocks import cluster_time
 
 ATTEMPTS_MAX: Final = 8
 OVERLAP_MS_DEFAULT: Final = 3_600_000
@@ -34,7 +34,7 @@ OVERLAP_MS_DEFAULT: Final = 3_600_000
 
 def _rule(field: str, value: object) -> str:
     text = codec.text(field, value)
-    rule = consul_names.mapped_rule(text)
+    rule = catalog_names.mapped_rule(text)
     if acl.parse_rule(rule) is None:
         codec.reject(field, acl.RULE_SYNTAX, text)
     return rule

@@ -10,8 +10,8 @@ from discovery.api.handlers import instance_search, kv
 from discovery.api.request.context import Call
 from discovery.api.request.pagination import page_of
 from discovery.api.schema import codec, requests
-from discovery.registry import topics
-from discovery.registry.topics import Topic
+from discovery.cluster.registry import topics
+from discovery.cluster.registry.topics import Topic
 
 
 def anything(_: Call) -> Topic:

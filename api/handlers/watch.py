@@ -8,7 +8,6 @@ from typing import Final
 
 from aiohttp import HttpVersion11, hdrs, web
 
-from discovery import limits
 from discovery.api.handlers import kv, service_sites
 from discovery.api.http.chunked import aborting_on_error
 from discovery.api.http.server import connection_of
@@ -16,9 +15,10 @@ from discovery.api.request import blocking, local_reads, member_news, quorum
 from discovery.api.request.context import LEVEL, REVISION, VIEW, Call
 from discovery.api.schema import codec, requests
 from discovery.api.watch.encoding import Format
-from discovery.errors import Compacted, Unavailable
-from discovery.registry import topics
-from discovery.registry.topics import Topic, index_of
+from discovery.base import limits
+from discovery.base.errors import Compacted, Unavailable
+from discovery.cluster.registry import topics
+from discovery.cluster.registry.topics import Topic, index_of
 
 QUERY: Final = frozenset({"namespace", "service", "sites", "key_prefix", "since", "history", "consul", "state"})
 EVENTS: Final = "text/event-stream"

@@ -7,13 +7,13 @@ from typing import Final, TypedDict
 
 from aiohttp import web
 
-from discovery.access.acl import EVERYTHING, Access, AccessTarget, Permission
 from discovery.api.request.context import Call
 from discovery.api.request.facts import Fact
 from discovery.api.request.router import Endpoint, Route
 from discovery.api.request.token_access import TokenAccess
 from discovery.api.schema import codec, requests, views
-from discovery.reserved_keys import consul_names
+from discovery.base.access.acl import EVERYTHING, Access, AccessTarget, Permission
+from discovery.base.reserved_keys import catalog_names
 
 _PERMISSIONS: Final[tuple[Permission, ...]] = ("read", "register", "operate")
 _QUERY: Final = frozenset({"services", "key"})
@@ -57,7 +57,7 @@ def _service(name: str) -> AccessTarget:
 
 
 def _on(access: Access, target: AccessTarget) -> list[Permission]:
-    return _granted(lambda permission: access.allows(*consul_names.required_permission(permission, target)))
+    return _granted(lambda permission: access.allows(*catalog_names.required_permission(permission, target)))
 
 
 def _granted(allows: Callable[[Permission], bool]) -> list[Permission]:

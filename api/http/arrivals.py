@@ -11,7 +11,7 @@ import itertools
 from collections.abc import Callable
 from typing import Final
 
-from discovery import limits
+from discovery.base import limits
 
 READ_PREFIXES: Final = (b"GET /api/", b"GET /v1/", b"POST /v3/")
 HELD_BYTES: Final = 128 * 1024  # per connection; a request from Envoy has about 77 KB

@@ -10,10 +10,10 @@ from typing import Final
 from aiohttp import EMPTY_PAYLOAD, HttpVersion11, StreamReader, hdrs, web
 from aiohttp.http_exceptions import HttpProcessingError
 
-from discovery import limits
 from discovery.api.http.problem import BadRequest, ExpectationFailed, RequestTimeout
 from discovery.api.http.server import Connection, connection_of
-from discovery.errors import Overloaded, TooLarge
+from discovery.base import limits
+from discovery.base.errors import Overloaded, TooLarge
 
 
 class Upload:

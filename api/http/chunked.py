@@ -14,10 +14,10 @@ from typing import Final
 import msgspec
 from aiohttp import web
 
-from discovery import limits
 from discovery.api.http import read_budget
 from discovery.api.http.problem import ReadRejected
 from discovery.api.http.server import Connection, connection_of
+from discovery.base import limits
 
 SINGLE_WRITE_BYTES: Final = 64 * 1024  # a transport buffers this much without pausing
 CHUNK_BYTES: Final = 128 * 1024  # uvloop writes this much synchronously, so the time counts against the budget

@@ -13,7 +13,7 @@ from typing import Final
 
 from aiohttp import hdrs, web
 
-from discovery import limits
+from discovery.base import limits
 
 LEVEL: Final = 1  # saves 90% of what level 6 saves, in a third of the time
 GZIP: Final = 31  # the zlib wbits value that selects the gzip format

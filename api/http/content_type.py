@@ -12,7 +12,7 @@ import re
 import sys
 from typing import Final
 
-from discovery import limits
+from discovery.base import limits
 
 PARTS_PER_PACKET_MAX: Final = 1_000  # heads and bodies; bounds the time that one packet can block the event loop
 

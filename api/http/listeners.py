@@ -9,8 +9,8 @@ from collections.abc import Callable
 from ssl import SSLContext
 from typing import ClassVar, Final
 
-from discovery import limits
-from discovery.system import resources
+from discovery.base import limits
+from discovery.base.system import resources
 
 ACCEPTS_PER_ITERATION: Final = 8
 BACKLOG: Final = 1024

@@ -6,7 +6,7 @@ from typing import Final
 
 from discovery.api.schema.codec import encode, excerpt
 from discovery.api.schema.responses import ProblemView
-from discovery.errors import ClientError, Overloaded, RegistryError, TooLarge, Unauthorized
+from discovery.base.errors import ClientError, Overloaded, RegistryError, TooLarge, Unauthorized
 
 CONTENT_TYPE: Final = "application/problem+json"
 TEXT: Final = "text/plain; charset=utf-8"

@@ -22,7 +22,7 @@ from weakref import WeakKeyDictionary
 
 import msgspec
 
-from discovery import limits
+from discovery.base import limits
 
 WAKEUPS_PER_ITERATION: Final = 64  # reads that find the time used up keep their place
 SKIPS_PER_ITERATION: Final = 64  # twice the reads that arrive in one iteration, unless clients pipeline them

@@ -14,8 +14,8 @@ from typing import Final
 from aiohttp import hdrs
 from multidict import CIMultiDict, CIMultiDictProxy, istr
 
-from discovery.errors import Forbidden, TooManyRequests, UnsupportedMedia
-from discovery.syntax.inputs import is_ip
+from discovery.base.errors import Forbidden, TooManyRequests, UnsupportedMedia
+from discovery.base.syntax.inputs import is_ip
 
 Headers = CIMultiDict[str] | CIMultiDictProxy[str]
 

@@ -32,15 +32,15 @@ from aiohttp import StreamReader, hdrs, web
 from aiohttp.http import RawRequestMessage
 from aiohttp.http_exceptions import LineTooLong
 
-from discovery import limits
 from discovery.api.http import listeners
 from discovery.api.http.arrivals import READ_PREFIXES, Arrivals
 from discovery.api.http.content_type import ContentTypeFilter
 from discovery.api.http.problem import BadRequest, HeadersTooLarge, RequestTimeout, internal_error
 from discovery.api.http.raw_response import RawResponse
-from discovery.errors import Overloaded, RegistryError
-from discovery.raft.protocol.status import CertificateStatus
-from discovery.system import resources
+from discovery.base import limits
+from discovery.base.errors import Overloaded, RegistryError
+from discovery.base.system import resources
+from discovery.cluster.raft.protocol.status import CertificateStatus
 
 logger: Final = logging.getLogger(__name__)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import ssl
 from collections.abc import Callable
 
-from discovery.security.node_only import refuse_services
+from discovery.base.credentials.node_only import refuse_services
 
 
 def context(current: Callable[[], ssl.SSLContext | None], *, require_client_cert: bool) -> ssl.SSLContext:

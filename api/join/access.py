@@ -5,15 +5,15 @@ from __future__ import annotations
 import time
 from typing import Protocol, cast
 
-from discovery.access import join_token
-from discovery.access.join_token import Role
 from discovery.api.auth import Authorizer, request_token
 from discovery.api.join.authority import OWN_CERTIFICATES, Authority
 from discovery.api.request.context import CLIENT, Call
 from discovery.api.request.token_access import TokenAccess
 from discovery.api.schema import views
-from discovery.errors import Conflict, Forbidden, Unauthorized
-from discovery.security import tokens
+from discovery.base.access import join_token
+from discovery.base.access.join_token import Role
+from discovery.base.credentials import tokens
+from discovery.base.errors import Conflict, Forbidden, Unauthorized
 
 
 class JoinApp(Protocol):

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from discovery import limits
-from discovery.access.host_tokens import is_host_token
-from discovery.config.addresses import is_loopback
-from discovery.errors import Conflict
-from discovery.model import Token
-from discovery.raft.protocol.addresses import same_address
-from discovery.raft.protocol.status import MemberStatus
+from discovery.base import limits
+from discovery.base.access.host_tokens import is_host_token
+from discovery.base.config.addresses import is_loopback
+from discovery.base.errors import Conflict
+from discovery.base.model import Token
+from discovery.cluster.raft.protocol.addresses import same_address
+from discovery.cluster.raft.protocol.status import MemberStatus
 
 UNREACHABLE_LEARNERS_MAX: Final = 2
 RESERVED_TOKENS: Final = 100  # joins leave room for operators to create tokens

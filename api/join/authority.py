@@ -9,11 +9,11 @@ from typing import Final, Protocol
 
 import msgspec
 
-from discovery.access import trust
-from discovery.errors import Conflict, Unavailable
+from discovery.base.access import trust
+from discovery.base.credentials.renewal_scheduler import Renewer
+from discovery.base.errors import Conflict, Unavailable
+from discovery.base.system import user_files
 from discovery.security import identity
-from discovery.security.renewal_scheduler import Renewer
-from discovery.system import user_files
 
 OWN_CERTIFICATES: Final = (
     "Issue the host's certificate with your own CA, then add a node with `discovery members add`, or give an edge the "
@@ -39,7 +39,7 @@ class Certificates(msgspec.Struct):
 
 
 class Rotations(Protocol):
-    """What rotations have made of a node's credentials; see :class:`discovery.node.certificates.Certificates`."""
+    """What rotations have made of a node's credentials; see ``node.certificates.Certificates``."""
 
     def former_authorities(self) -> str:
         """Return the certificates of the CAs that were dropped last."""

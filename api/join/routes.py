@@ -11,7 +11,6 @@ from typing import Final, Literal
 import msgspec
 from aiohttp import web
 
-from discovery.access import host_tokens, token_lifecycle, trust
 from discovery.api.handlers import members
 from discovery.api.handlers.tokens import change as change_token
 from discovery.api.join import access, admission
@@ -21,14 +20,15 @@ from discovery.api.request.router import Endpoint, Route
 from discovery.api.request.token_access import TokenAccess
 from discovery.api.schema import codec, requests
 from discovery.api.schema.types import TEXT, Body, Field
-from discovery.command import DropToken, PutToken
-from discovery.config.addresses import split_address
-from discovery.consul import agent_membership
-from discovery.errors import Conflict, NotFound, Unavailable
-from discovery.raft.protocol.addresses import same_address
-from discovery.raft.protocol.status import MemberStatus
-from discovery.registry import audit
-from discovery.security import client_tls, tokens
+from discovery.base.access import host_tokens, token_lifecycle, trust
+from discovery.base.command import DropToken, PutToken
+from discovery.base.config.addresses import split_address
+from discovery.base.credentials import client_tls, tokens
+from discovery.base.errors import Conflict, NotFound, Unavailable
+from discovery.cluster.catalog import agent_membership
+from discovery.cluster.raft.protocol.addresses import same_address
+from discovery.cluster.raft.protocol.status import MemberStatus
+from discovery.cluster.registry import audit
 
 EDGE: Final = Body(
     {

@@ -8,7 +8,6 @@ from typing import Protocol
 
 from aiohttp import web
 
-from discovery.agent.view import HostView
 from discovery.api.http.body import Uploads
 from discovery.api.request.backends import ReplacedStates, Resolver
 from discovery.api.request.candidate_cache import CandidateCache
@@ -19,15 +18,16 @@ from discovery.api.request.member_news import MemberNews
 from discovery.api.request.quorum import QuorumMonitor
 from discovery.api.schema.views import ConsulView
 from discovery.api.watch.manager import WatchManager
-from discovery.checks.allowlist import Allowlist
-from discovery.consul.group_commit import GroupCommit
-from discovery.errors import RegistryError
-from discovery.model import Instance
-from discovery.registry.agent_directory import AgentDirectory
-from discovery.registry.served import ServedRegistry
-from discovery.registry.token_index import TokenIndex
-from discovery.reserved_keys.agents import AgentInfo, Caller
-from discovery.store import Store
+from discovery.base.errors import RegistryError
+from discovery.base.model import Instance
+from discovery.base.reserved_keys.agents import AgentInfo, Caller
+from discovery.cluster.catalog.checks.allowlist import Allowlist
+from discovery.cluster.catalog.group_commit import GroupCommit
+from discovery.cluster.registry.agent_directory import AgentDirectory
+from discovery.cluster.registry.served import ServedRegistry
+from discovery.cluster.registry.token_index import TokenIndex
+from discovery.cluster.store import Store
+from discovery.host.agent.view import HostView
 
 
 class ResponseBuilder(Protocol):

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, BinaryIO, Protocol
 
-from discovery.store import Snapshot, Store
+from discovery.cluster.store import Snapshot, Store
 
 
 class Resolver(Protocol):

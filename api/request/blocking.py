@@ -11,16 +11,16 @@ import contextlib
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from discovery import limits
 from discovery.api.http.problem import BadRequest
 from discovery.api.http.server import Connection, connection_of
 from discovery.api.request import editions, local_reads
 from discovery.api.request.coalescing import Key
 from discovery.api.request.context import Call
 from discovery.api.schema import codec
-from discovery.errors import Overloaded, Unavailable
-from discovery.registry.topics import ANYTHING, Topic, index_of
-from discovery.system import resources
+from discovery.base import limits
+from discovery.base.errors import Overloaded, Unavailable
+from discovery.base.system import resources
+from discovery.cluster.registry.topics import ANYTHING, Topic, index_of
 
 QUERY: Final = frozenset({"index", "wait"})
 _SPARE_FEEDS: Final = 4  # beyond the limit per client, which an edge may reach with the queries that it forwards

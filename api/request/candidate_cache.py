@@ -9,9 +9,9 @@ from typing import Final
 
 import msgspec
 
-from discovery.model import InstanceRecord
-from discovery.registry.sized_cache import SizedCache
-from discovery.traffic.selection import Profile
+from discovery.base.model import InstanceRecord
+from discovery.base.traffic.selection import Profile
+from discovery.cluster.registry.sized_cache import SizedCache
 
 INSTANCES_MIN: Final = 1_000  # a smaller service is scanned in a few milliseconds
 LIFETIME_S: Final = 60.0  # an entry keeps replaced records in memory

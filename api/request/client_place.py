@@ -6,10 +6,10 @@ from collections.abc import Sequence
 from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 from typing import TYPE_CHECKING, Final
 
-from discovery.reserved_keys.agents import ClientPlace
+from discovery.base.reserved_keys.agents import ClientPlace
 
 if TYPE_CHECKING:
-    from discovery.system.netlink import Link
+    from discovery.base.system.netlink import Link
 
 VIRTUAL_PORTS: Final = frozenset({"veth", "netkit", "dummy"})
 """The kinds of bridge ports that lead only to namespaces of this host. Any other port may lead to other machines."""

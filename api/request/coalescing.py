@@ -18,13 +18,13 @@ from typing import Final
 import msgspec
 from aiohttp import web
 
-from discovery import limits
 from discovery.api.http import read_budget
 from discovery.api.http.chunked import is_large
 from discovery.api.http.problem import BadRequest, ReadRejected
 from discovery.api.http.raw_response import RawEncoder, RawResponse, has_bytes_body, is_shareable
 from discovery.api.http.server import Connection, connection_of
-from discovery.registry.waiters import ChangeNotifier
+from discovery.base import limits
+from discovery.cluster.registry.waiters import ChangeNotifier
 
 REUSE_S: Final = 0.5  # how long a response may be reused if the revision has not changed
 RELEASE_S: Final = 1.0  # after this time, a blocking query that got a shared response stops waiting

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from typing import Final
 
-from discovery.access.acl import AccessTarget
 from discovery.api.request.context import Call
-from discovery.command import Register
-from discovery.errors import Forbidden, NotApplied
-from discovery.traffic.reach import CONTAINER_ID
+from discovery.base.access.acl import AccessTarget
+from discovery.base.command import Register
+from discovery.base.errors import Forbidden, NotApplied
+from discovery.base.traffic.reach import CONTAINER_ID
 
 _LIMIT: Final = "this token is an edge's, and may only keep the containers of its host registered"
 _REMEDY: Final = "use an application's or an operator's token (CLI: --token-file), or run the command on a node"

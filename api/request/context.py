@@ -11,14 +11,14 @@ import msgspec
 from aiohttp import hdrs, web
 from multidict import istr
 
-from discovery import limits
-from discovery.access import acl, actors
-from discovery.access.acl import Access, AccessTarget, Permission, permission_error
 from discovery.api.request import editions, member_news
 from discovery.api.request.application import Application
 from discovery.api.request.facts import Fact
 from discovery.api.schema import codec, requests, views
-from discovery.command import (
+from discovery.base import limits
+from discovery.base.access import acl, actors
+from discovery.base.access.acl import Access, AccessTarget, Permission, permission_error
+from discovery.base.command import (
     Command,
     Delete,
     DeleteService,
@@ -30,15 +30,15 @@ from discovery.command import (
     TxnDone,
     Written,
 )
-from discovery.errors import RegistryError
-from discovery.model import DEFAULTS_SERVICE
-from discovery.naming import sites
-from discovery.registry.topics import Topic
-from discovery.reserved_keys import consul_names
-from discovery.reserved_keys.agents import Caller, is_loopback
-from discovery.store import Store
-from discovery.traffic import reach
-from discovery.traffic.reach import Viewpoint
+from discovery.base.errors import RegistryError
+from discovery.base.model import DEFAULTS_SERVICE
+from discovery.base.naming import sites
+from discovery.base.reserved_keys import catalog_names
+from discovery.base.reserved_keys.agents import Caller, is_loopback
+from discovery.base.traffic import reach
+from discovery.base.traffic.reach import Viewpoint
+from discovery.cluster.registry.topics import Topic
+from discovery.cluster.store import Store
 
 JSON: Final = "application/json"
 BYTES: Final = "application/octet-stream"
@@ -190,7 +190,7 @@ class Call:
         """Check that the client has ``permission`` on ``resource``. Raises Unauthorized, Forbidden."""
         if self.access is acl.FULL:
             return
-        permission, resource = consul_names.required_permission(permission, resource)
+        permission, resource = catalog_names.required_permission(permission, resource)
         if not self.access.allows(permission, resource):
             raise permission_error(self.access, permission, resource)
 
@@ -209,7 +209,7 @@ class Call:
             *(AccessTarget(*service) for service in {item[:2] for item in lease.instances}),
             *(AccessTarget(key=key) for key in lease.keys),
         ]
-        if not all(self.access.allows(*consul_names.required_permission("register", item)) for item in attached):
+        if not all(self.access.allows(*catalog_names.required_permission("register", item)) for item in attached):
             raise permission_error(self.access, "register", "everything attached to this lease")
 
     # Path and query

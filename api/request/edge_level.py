@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from discovery import feature_levels
 from discovery.api.schema import codec
-from discovery.errors import Conflict
-from discovery.feed.edge_frames import LEVEL_HEADER
+from discovery.base import feature_levels
+from discovery.base.errors import Conflict
+from discovery.cluster.feed.edge_frames import LEVEL_HEADER
 
 
 def require_floor(announced: str) -> None:

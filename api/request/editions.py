@@ -1,4 +1,4 @@
-"""Choose the index of a response that shows a host's view (:mod:`discovery.agent.view`). No I/O.
+"""Choose the index of a response that shows a host's view (:mod:`discovery.host.agent.view`). No I/O.
 
 Clients ignore a response whose index is the one that they know, but the view changes without a revision. It cannot use
 a future revision, because servers would wait for it, and a client that keeps the highest index would miss later

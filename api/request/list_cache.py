@@ -13,8 +13,8 @@ import msgspec
 
 from discovery.api.schema import views
 from discovery.api.schema.codec import encode
-from discovery.model import InstanceRecord, lease_text
-from discovery.registry.sized_cache import SizedCache
+from discovery.base.model import InstanceRecord, lease_text
+from discovery.cluster.registry.sized_cache import SizedCache
 
 _NULL_LEASE: Final = b'"lease":null'  # cannot occur in a client's value, whose quotes would be escaped
 _LEASE: Final = '"lease":{"id":"%s","ttl":%%b,"remaining":%%b}'

@@ -14,16 +14,16 @@ from typing import Final
 
 import msgspec
 
-from discovery.access import mesh
-from discovery.access.acl import Access, AccessTarget
 from discovery.api.request.search import Row, Search, State, row_of, state_of
-from discovery.mappings import add_counts
-from discovery.model import OWN_SERVICE, Event, Instance, InstanceRecord
-from discovery.naming import sites
-from discovery.reserved_keys import consul_names, core_keys
-from discovery.reserved_keys.consul_records import service_at
-from discovery.store import Store
-from discovery.store.tables.instance_index import Names
+from discovery.base.access import mesh
+from discovery.base.access.acl import Access, AccessTarget
+from discovery.base.mappings import add_counts
+from discovery.base.model import OWN_SERVICE, Event, Instance, InstanceRecord
+from discovery.base.naming import sites
+from discovery.base.reserved_keys import catalog_names, core_keys
+from discovery.base.reserved_keys.catalog_records import service_at
+from discovery.cluster.store import Store
+from discovery.cluster.store.tables.instance_index import Names
 
 Failures = dict[tuple[str, str], dict[str, Event]]
 """The events of failed instances, by namespace and service, and then by ID."""
@@ -122,17 +122,17 @@ def host_named_by(spec: Instance) -> str:
 
 def consul_name(store: Store, namespace: str, service: str) -> str:
     """Return the name under which a service was registered through the Consul API, or ""."""
-    if namespace != consul_names.NAMESPACE:
+    if namespace != catalog_names.NAMESPACE:
         return ""
-    for key, stored in store.keys(f"{consul_names.SERVICES}{service}/", None, 1):
-        id = core_keys.parts(key, consul_names.SERVICES)[-1]
+    for key, stored in store.keys(f"{catalog_names.SERVICES}{service}/", None, 1):
+        id = core_keys.parts(key, catalog_names.SERVICES)[-1]
         if record := service_at(service, id, stored):
             return record.name
     return ""
 
 
 def _consul_id(store: Store, service: str, id: str) -> str:
-    record = service_at(service, id, store.key(core_keys.key(consul_names.SERVICES, service, id)))
+    record = service_at(service, id, store.key(core_keys.key(catalog_names.SERVICES, service, id)))
     return "" if record is None else record.id.lower()
 
 

@@ -7,7 +7,7 @@ from collections.abc import Hashable
 from typing import Final
 
 from discovery.api.request.listing import Listing
-from discovery.registry.sized_cache import SizedCache
+from discovery.cluster.registry.sized_cache import SizedCache
 
 COPIES: Final = 4  # one tab reads the registry and a service, each with and without a search
 _IDLE_S: Final = 300.0

@@ -1,4 +1,4 @@
-"""Decide which requests read the view of this host (:mod:`discovery.agent.view`) instead of the store."""
+"""Decide which requests read the view of this host (:mod:`discovery.host.agent.view`) instead of the store."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from aiohttp import hdrs
 from discovery.api.request.context import CLIENT, VIEW, Call
 from discovery.api.request.facts import Fact
 from discovery.api.schema import codec
-from discovery.reserved_keys import consul_names
+from discovery.base.reserved_keys import catalog_names
 
 
 def edition_for(call: Call) -> int:
@@ -82,7 +82,7 @@ def _reads_change_log(call: Call) -> bool:
 def _services(call: Call) -> list[tuple[str, str]]:
     """Return the services that a request names. Without any, it may show all."""
     if Fact.NAMES_CONSUL_SERVICE in call.facts:
-        return [(consul_names.NAMESPACE, label) for label in consul_names.labels(call.parameters["name"])]
+        return [(catalog_names.NAMESPACE, label) for label in catalog_names.labels(call.parameters["name"])]
     names = call.request.query if call.route == "watch" else call.parameters
     if "namespace" in names and "service" in names:
         return [(codec.ascii_lower(names["namespace"]), codec.ascii_lower(names["service"]))]

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from discovery.api.request.context import Call
-from discovery.reserved_keys.agents import is_loopback
+from discovery.base.reserved_keys.agents import is_loopback
 
 NOTE: Final = "X-Registry-Note"
 

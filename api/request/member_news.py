@@ -1,6 +1,7 @@
 """Tell clients the members' URLs when the list that they know is outdated.
 
-See :mod:`discovery.retry.server_list` for the client's side. Any client that may make a request may learn the members.
+See :mod:`discovery.base.retry.server_list` for the client's side. Any client that may make a request may learn the
+members.
 """
 
 from __future__ import annotations
@@ -15,11 +16,11 @@ from typing import Final
 from aiohttp import web
 from multidict import istr
 
-from discovery.access.acl import Access
 from discovery.api.http.raw_response import RawResponse
-from discovery.model import Token
-from discovery.registry.served import ServedRegistry
-from discovery.retry import server_list
+from discovery.base.access.acl import Access
+from discovery.base.model import Token
+from discovery.base.retry import server_list
+from discovery.cluster.registry.served import ServedRegistry
 
 HEADER: Final = istr(server_list.HEADER)
 REFRESH_S: Final = 0.25

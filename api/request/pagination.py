@@ -8,11 +8,11 @@ from typing import Final
 
 import msgspec
 
-from discovery import limits
 from discovery.api.http import read_budget
 from discovery.api.request.context import Call
 from discovery.api.schema.codec import decimal
-from discovery.model import KeyRecord
+from discovery.base import limits
+from discovery.base.model import KeyRecord
 
 SLICE: Final = 200  # native list items that take about a millisecond to format
 SCAN_STEP: Final = 1_000  # skipped items that take about as long to scan

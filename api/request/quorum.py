@@ -15,9 +15,9 @@ import math
 from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Final
 
-from discovery import limits
-from discovery.errors import ServerError, Unavailable
-from discovery.registry.served import ServedRegistry
+from discovery.base import limits
+from discovery.base.errors import ServerError, Unavailable
+from discovery.cluster.registry.served import ServedRegistry
 
 POLL_S: Final = 0.1
 CONFIRM_S: Final = 2.5

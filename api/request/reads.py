@@ -19,7 +19,7 @@ from discovery.api.request.coalescing import Coalescer, Key, ResponseReady
 from discovery.api.request.context import BYTES, INDEX, Call
 from discovery.api.request.router import Endpoint
 from discovery.api.schema.codec import reject
-from discovery.registry.topics import index_of
+from discovery.cluster.registry.topics import index_of
 
 _TAG: Final = re.compile(r'(?:W/)?"([^"]*)"')
 

@@ -13,10 +13,10 @@ from typing import Any, Final, Literal
 
 import msgspec
 
-from discovery.access.acl import Permission
 from discovery.api.request.facts import Fact
 from discovery.api.schema.codec import percent_decode
 from discovery.api.schema.types import Body
+from discovery.base.access.acl import Permission
 
 Kind = Literal["read", "write", "stream", "plain"]
 Scope = Literal[

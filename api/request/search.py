@@ -7,9 +7,9 @@ from typing import Final, Literal
 
 import msgspec
 
-from discovery.model import Event, InstanceRecord
-from discovery.store.tables.instance_index import Names
-from discovery.traffic import marks
+from discovery.base.model import Event, InstanceRecord
+from discovery.base.traffic import marks
+from discovery.cluster.store.tables.instance_index import Names
 
 Row = InstanceRecord | Event
 """A registered instance, or the event with which one has failed."""
@@ -25,7 +25,7 @@ _FAILURE_WORDS: Final = {  # as api/ui/events.js shows them
 
 
 class FailedSuspect(InstanceRecord, frozen=True, gc=False):
-    """A ready instance whose mark has outlasted a reload (:func:`discovery.registry.outages.failed_suspects`)."""
+    """A ready instance whose mark has outlasted a reload (``registry.outages.failed_suspects``)."""
 
 
 def row_of(record: InstanceRecord, suspects: Container[Names]) -> InstanceRecord:

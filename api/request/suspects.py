@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from discovery import limits
 from discovery.api.request import local_reads
 from discovery.api.request.context import Call
-from discovery.model import Instance
-from discovery.store import Store
-from discovery.traffic import marks, selection
-from discovery.traffic.reach import Viewpoint
-from discovery.traffic.selection import Position, Profile
+from discovery.base import limits
+from discovery.base.model import Instance
+from discovery.base.traffic import marks, selection
+from discovery.base.traffic.reach import Viewpoint
+from discovery.base.traffic.selection import Position, Profile
+from discovery.cluster.store import Store
 
 
 def exist(store: Store, namespace: str, service: str, viewpoint: Viewpoint | None = None) -> bool:

@@ -6,14 +6,14 @@ import shlex
 from collections.abc import Callable
 from typing import Final
 
-from discovery.access import acl, host_tokens, token_lifecycle
-from discovery.access.acl import EVERYTHING, Access, AccessTarget, Permission
 from discovery.api.request.context import Call
-from discovery.errors import Forbidden
-from discovery.model import Instance, Token
-from discovery.reserved_keys import edge_keys
-from discovery.reserved_keys.agents import PERMISSION_TARGET
-from discovery.traffic.reach import CONTAINER_ID
+from discovery.base.access import acl, host_tokens, token_lifecycle
+from discovery.base.access.acl import EVERYTHING, Access, AccessTarget, Permission
+from discovery.base.errors import Forbidden
+from discovery.base.model import Instance, Token
+from discovery.base.reserved_keys import edge_keys
+from discovery.base.reserved_keys.agents import PERMISSION_TARGET
+from discovery.base.traffic.reach import CONTAINER_ID
 
 AGENT_RULE: Final = f"register:{PERMISSION_TARGET.namespace}/{PERMISSION_TARGET.service}"
 

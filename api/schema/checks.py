@@ -1,4 +1,4 @@
-"""Convert health checks between JSON and the data model. No I/O. :mod:`discovery.validation` checks values."""
+"""Convert health checks between JSON and the data model. No I/O. :mod:`discovery.base.validation` checks values."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ import msgspec
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
-from discovery import limits
 from discovery.api.schema.codec import ascii_lower, parse, reject, reject_all, seconds, text
 from discovery.api.schema.types import (
     DURATION,
@@ -25,13 +24,14 @@ from discovery.api.schema.types import (
     map_of,
     number_or_text,
 )
-from discovery.checks.allowlist import Allowlist, Privileges
-from discovery.checks.redaction import HIDDEN, public_url
-from discovery.errors import FieldError
-from discovery.model import CHECK_TYPES, ON_FAILURE, Check, Checks, Instance, Port, is_host_name
-from discovery.reserved_keys.agents import Caller
-from discovery.syntax import inputs
-from discovery.validation import address_rules, number_rules
+from discovery.base import limits
+from discovery.base.errors import FieldError
+from discovery.base.model import CHECK_TYPES, ON_FAILURE, Check, Checks, Instance, Port, is_host_name
+from discovery.base.reserved_keys.agents import Caller
+from discovery.base.syntax import inputs
+from discovery.base.validation import address_rules, number_rules
+from discovery.cluster.catalog.checks.allowlist import Allowlist, Privileges
+from discovery.cluster.catalog.checks.redaction import HIDDEN, public_url
 
 _HTTP_TYPES: Final = ("http", "https")
 _HOST: Final = Kind(lambda field, value: address_rules.canonical_host(text(field, value)), {"type": "string"})

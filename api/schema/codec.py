@@ -1,7 +1,8 @@
 """Parsers for JSON, durations, numbers and percent-encoding. No I/O.
 
-Every parser raises :class:`discovery.errors.InvalidInput`, whose ``errors`` give the field, rule and value. Values
-follow :mod:`discovery.syntax.inputs`. Unknown names are errors, because ignored input cannot be given a meaning later.
+Every parser raises :class:`discovery.base.errors.InvalidInput`, whose ``errors`` give the field, rule and value. Values
+follow :mod:`discovery.base.syntax.inputs`. Unknown names are errors, because ignored input cannot be given a meaning
+later.
 """
 
 from __future__ import annotations
@@ -17,10 +18,10 @@ from typing import Any, Final, NoReturn
 
 import msgspec
 
-from discovery import limits
-from discovery.errors import FieldError, InvalidInput
-from discovery.store.failure_text import reword
-from discovery.syntax import inputs
+from discovery.base import limits
+from discovery.base.errors import FieldError, InvalidInput
+from discovery.base.syntax import inputs
+from discovery.cluster.store.failure_text import reword
 
 EXCERPT_CHARS_MAX: Final = 100
 INTEGER_MAX: Final = 2**63 - 1
@@ -73,7 +74,7 @@ def reject_all(errors: Iterable[FieldError]) -> None:
 
 
 def parse[Parsed](field: str, parser: Callable[[Any], Parsed], value: object) -> Parsed:
-    """Apply a parser of :mod:`discovery.syntax.inputs`, and report its error for ``field``."""
+    """Apply a parser of :mod:`discovery.base.syntax.inputs`, and report its error for ``field``."""
     try:
         return parser(value)
     except inputs.InvalidValue as error:

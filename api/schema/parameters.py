@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from discovery import limits
 from discovery.api.schema.codec import DURATION_PATTERN, INTEGER_MAX, LEASE_PATTERN
 from discovery.api.schema.types import LABEL_SCHEMA, NAME_SCHEMA, NAMESPACE_SCHEMA, SITE_SCHEMA, Schema
-from discovery.model import INSTANCE_ID, STATUSES
+from discovery.base import limits
+from discovery.base.model import INSTANCE_ID, STATUSES
 
 _TEXT: Final[Schema] = {"type": "string"}
 _TIME: Final[Schema] = {"type": "string", "format": "date-time"}

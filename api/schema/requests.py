@@ -1,6 +1,6 @@
 """Parse registrations and service settings into the data model. No I/O.
 
-:mod:`discovery.validation` has the rules for the values.
+:mod:`discovery.base.validation` has the rules for the values.
 """
 
 from __future__ import annotations
@@ -11,8 +11,6 @@ from typing import Annotated, Any, Final, TypedDict, cast
 
 import msgspec
 
-from discovery import limits, service_settings
-from discovery.access import mesh
 from discovery.api.schema import codec, views
 from discovery.api.schema.checks import CHECK, has_hidden_values, parse_checks
 from discovery.api.schema.codec import reject, reject_all, text
@@ -37,14 +35,16 @@ from discovery.api.schema.types import (
     nullable,
     object_or,
 )
-from discovery.checks.redaction import HIDDEN
-from discovery.command import SetService
-from discovery.errors import FieldError
-from discovery.model import PROTOCOLS, STATUSES, Instance, Mirror, MirroredCheck, Port, Service, Status
-from discovery.reserved_keys.agents import Caller
-from discovery.syntax import inputs
-from discovery.traffic.selection import TIERS
-from discovery.validation import address_rules, instance_rules, name_rules, number_rules, service_rules
+from discovery.base import limits, service_settings
+from discovery.base.access import mesh
+from discovery.base.command import SetService
+from discovery.base.errors import FieldError
+from discovery.base.model import PROTOCOLS, STATUSES, Instance, Mirror, MirroredCheck, Port, Service, Status
+from discovery.base.reserved_keys.agents import Caller
+from discovery.base.syntax import inputs
+from discovery.base.traffic.selection import TIERS
+from discovery.base.validation import address_rules, instance_rules, name_rules, number_rules, service_rules
+from discovery.cluster.catalog.checks.redaction import HIDDEN
 
 
 def _lower(field: str, value: object) -> str:
@@ -264,7 +264,7 @@ class Resubmission(msgspec.Struct, frozen=True):
 
 
 class Registration(msgspec.Struct, frozen=True):
-    """A parsed registration: the instance and its requested lease (see :class:`discovery.command.Register`).
+    """A parsed registration: the instance and its requested lease (see :class:`discovery.base.command.Register`).
 
     Args:
         status_given: the request has a status, which replaces that of an existing instance.
@@ -294,7 +294,7 @@ _Small = Annotated[int, msgspec.Meta(ge=0, le=limits.LEASE_TTL_MS_MAX // 1000)]
 
 
 class _FastFields(TypedDict, total=False):
-    """The fields of a registration that need only the checks in :mod:`discovery.validation`."""
+    """The fields of a registration that need only the checks in :mod:`discovery.base.validation`."""
 
     address: str
     ports: dict[str, _Small]

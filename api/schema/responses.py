@@ -9,8 +9,8 @@ from collections.abc import Sequence
 from typing import Any, Literal, NotRequired, TypedDict
 
 from discovery.api.schema.views import EventView, InstanceView, KeyView, SettingsView
-from discovery.conditions import Condition
-from discovery.traffic.selection import RuleName
+from discovery.base.conditions import Condition
+from discovery.base.traffic.selection import RuleName
 
 
 class Namespaces(TypedDict):

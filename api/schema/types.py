@@ -13,8 +13,8 @@ from typing import Any, Final
 import msgspec
 
 from discovery.api.schema import codec
-from discovery.errors import InvalidInput
-from discovery.syntax import inputs
+from discovery.base.errors import InvalidInput
+from discovery.base.syntax import inputs
 
 Schema = Mapping[str, Any]
 

@@ -14,12 +14,11 @@ from typing import Any, Final, NotRequired, TypedDict, cast
 
 import msgspec
 
-from discovery import limits, service_settings
 from discovery.api.schema.checks import CheckView, check_views
 from discovery.api.schema.codec import encode_base64, seconds
-from discovery.checks.redaction import public_output, public_value
-from discovery.command import OpResult
-from discovery.model import (
+from discovery.base import limits, service_settings
+from discovery.base.command import OpResult
+from discovery.base.model import (
     Event,
     EventKind,
     Instance,
@@ -36,9 +35,10 @@ from discovery.model import (
     is_label,
     lease_text,
 )
-from discovery.naming import sites
-from discovery.reserved_keys.service_addresses import AddressRecord
-from discovery.traffic import marks
+from discovery.base.naming import sites
+from discovery.base.reserved_keys.service_addresses import AddressRecord
+from discovery.base.traffic import marks
+from discovery.cluster.catalog.checks.redaction import public_output, public_value
 
 
 def host_label(spec: Instance) -> str:

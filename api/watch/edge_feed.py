@@ -11,18 +11,18 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Hashable, Iterator, Mapping, Sequence
 from typing import Final
 
-from discovery import limits
-from discovery.access.token_lifecycle import secrets_of
 from discovery.api.watch import encoding
 from discovery.api.watch.encoding import Chunk, Format
-from discovery.errors import Compacted, Overloaded
-from discovery.feed import edge_frames, frames
-from discovery.model import ChangeSet, Token
-from discovery.registry.served import ServedRegistry
-from discovery.registry.sized_cache import SizedCache
-from discovery.reserved_keys import edge_keys
-from discovery.store import Store
-from discovery.store.snapshot.writer import Converter
+from discovery.base import limits
+from discovery.base.access.token_lifecycle import secrets_of
+from discovery.base.errors import Compacted, Overloaded
+from discovery.base.model import ChangeSet, Token
+from discovery.base.reserved_keys import edge_keys
+from discovery.cluster.feed import edge_frames, frames
+from discovery.cluster.registry.served import ServedRegistry
+from discovery.cluster.registry.sized_cache import SizedCache
+from discovery.cluster.store import Store
+from discovery.cluster.store.snapshot.writer import Converter
 
 STEP: Final = 100  # changes encoded before yielding to the event loop: about a millisecond
 BLOCK: Final = 32  # a frame ends at each multiple of this revision, so that edges that resume need the same frames

@@ -14,13 +14,22 @@ from typing import Any, Final
 import msgspec
 
 from discovery.api.schema import codec, views
-from discovery.checks.redaction import public_value
-from discovery.model import Change, ChangeSet, Instance, InstanceRecord, KeyRecord, Lease, ServiceRecord, lease_text
-from discovery.naming import sites
-from discovery.registry.topics import Topic
-from discovery.reserved_keys import own_keys
-from discovery.reserved_keys.sync_keys import stale_site
-from discovery.store.layered import VIEW_REASON
+from discovery.base.model import (
+    Change,
+    ChangeSet,
+    Instance,
+    InstanceRecord,
+    KeyRecord,
+    Lease,
+    ServiceRecord,
+    lease_text,
+)
+from discovery.base.naming import sites
+from discovery.base.reserved_keys import own_keys
+from discovery.base.reserved_keys.sync_keys import stale_site
+from discovery.cluster.catalog.checks.redaction import public_value
+from discovery.cluster.registry.topics import Topic
+from discovery.cluster.store.layered import VIEW_REASON
 
 CHUNK_BYTES: Final = 32 * 1024
 STEP: Final = 100  # lines encoded before yielding to the event loop: about a millisecond

@@ -14,12 +14,12 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Final
 
-from discovery import limits
 from discovery.api.watch import encoding
 from discovery.api.watch.encoding import Chunk, Format
 from discovery.api.watch.pacing import Pacer
-from discovery.model import ChangeSet
-from discovery.registry.topics import Topic
+from discovery.base import limits
+from discovery.base.model import ChangeSet
+from discovery.cluster.registry.topics import Topic
 
 Encoder = Callable[[Topic, list[ChangeSet], Format], Iterator[Chunk | None]]
 

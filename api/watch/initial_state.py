@@ -11,10 +11,10 @@ from typing import Final
 
 from discovery.api.watch import encoding
 from discovery.api.watch.encoding import ChangeEncoder, Chunk, Entry, Format
-from discovery.naming import sites
-from discovery.registry.topics import Topic
-from discovery.reserved_keys import sync_keys
-from discovery.store import Store
+from discovery.base.naming import sites
+from discovery.base.reserved_keys import sync_keys
+from discovery.cluster.registry.topics import Topic
+from discovery.cluster.store import Store
 
 SHARED_ENTRIES_MAX: Final = 2_000  # up to this size, the encoded state is kept for other watchers
 LARGE_ENTRIES: Final = 100  # above this size, only a limited number of states are sent at once

@@ -18,23 +18,23 @@ from typing import Final
 
 from msgspec import structs
 
-from discovery import limits
 from discovery.api.http.server import Connection
 from discovery.api.watch import edge_feed, encoding
 from discovery.api.watch.encoding import ChangeEncoder, Chunk, ConsulNames, Format
 from discovery.api.watch.fanout import Fanout
 from discovery.api.watch.initial_state import InitialState
 from discovery.api.watch.watcher import SLOW, Watcher
-from discovery.model import ChangeSet
-from discovery.registry.served import ServedRegistry
-from discovery.registry.topics import Topic, TopicIndex, index_of
-from discovery.store import Store
+from discovery.base import limits
+from discovery.base.model import ChangeSet
+from discovery.cluster.registry.served import ServedRegistry
+from discovery.cluster.registry.topics import Topic, TopicIndex, index_of
+from discovery.cluster.store import Store
 
 logger: Final = logging.getLogger(__name__)
 
 SLICE_S: Final = 0.003
 STEPS_PER_SLICE: Final = 200  # writes reach the kernel after the slice, at about 0.01 ms each
-TICK_S: Final = 1.0  # discovery.liveness.kernel expects a write to each feed this often
+TICK_S: Final = 1.0  # discovery.host.liveness.kernel expects a write to each feed this often
 TIMER_S_MIN: Final = 0.001  # uvloop runs a shorter timer at once
 HURRIED_MAX: Final = 4  # more feeds from one address belong to a proxy, and most of them wait for nothing
 

@@ -13,14 +13,14 @@ import logging
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Final
 
-from discovery.agent.view import HostView
 from discovery.api.http import read_budget
 from discovery.api.http.server import Connection
 from discovery.api.watch.encoding import CHUNK_BYTES, Chunk
 from discovery.api.watch.fanout import Fanout
-from discovery.model import Change, ChangeSet
-from discovery.registry.topics import index_of
-from discovery.store import Store
+from discovery.base.model import Change, ChangeSet
+from discovery.cluster.registry.topics import index_of
+from discovery.cluster.store import Store
+from discovery.host.agent.view import HostView
 
 if TYPE_CHECKING:
     from discovery.api.watch.manager import WatchManager

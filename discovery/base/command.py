@@ -16,8 +16,8 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 
-from discovery import feature_levels, service_settings
-from discovery.model import (
+from discovery.base import feature_levels, service_settings
+from discovery.base.model import (
     Doubt,
     HoldKind,
     Instance,
@@ -233,7 +233,7 @@ class SetService(msgspec.Struct, frozen=True, array_like=True, tag="set_service"
     Args:
         retained: the aliases that the client may keep but not add. The command fails unless the service has them.
         clears_callers, clears_max_addresses, clears_service_address, clears_active_host: the default of that setting
-            replaces the stored value; see ``cleared_by`` in :mod:`discovery.service_settings`. These flags need no
+            replaces the stored value; see ``cleared_by`` in :mod:`discovery.base.service_settings`. These flags need no
             feature level, because below that of the setting there is nothing to clear.
     """
 
@@ -260,7 +260,7 @@ class DeleteService(msgspec.Struct, frozen=True, array_like=True, tag="delete_se
 
 
 class Dismiss(msgspec.Struct, frozen=True, array_like=True, tag="dismiss"):
-    """Command that forgets the lost instances of a service (:mod:`discovery.store.tables.losses`)."""
+    """Command that forgets the lost instances of a service (:mod:`discovery.cluster.store.tables.losses`)."""
 
     namespace: str
     service: str
@@ -680,7 +680,7 @@ class TxnDone(msgspec.Struct, frozen=True, array_like=True, tag="txn_done"):
 
 
 class Failure(msgspec.Struct, frozen=True, array_like=True, tag="failure"):
-    """Result of a rejected command, which changed nothing. ``code`` names a class in :mod:`discovery.errors`."""
+    """Result of a rejected command, which changed nothing. ``code`` names a class in :mod:`discovery.base.errors`."""
 
     code: str
     detail: str

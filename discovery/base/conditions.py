@@ -13,8 +13,8 @@ from typing import Final, Literal
 
 import msgspec
 
-from discovery import limits
-from discovery.text import printable
+from discovery.base import limits
+from discovery.base.text import printable
 
 BACKUP_OVERDUE_S_MAX: Final = 600.0
 STARTS_MAX: Final = 3  # starts of one child process before it is reported; an upgrade accounts for two

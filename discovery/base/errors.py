@@ -1,8 +1,8 @@
 """The error hierarchy. Each class has a problem type (RFC 9457), an HTTP status and a DNS RCODE (RFC 1035 4.1.1).
 
-The state machine's ``apply`` never raises. It returns a :class:`discovery.command.Failure`, which :func:`from_code`
-converts to one of these classes. After a :class:`ClientError` the client must change its request; after a
-:class:`ServerError` it may retry.
+The state machine's ``apply`` never raises. It returns a :class:`discovery.base.command.Failure`, which
+:func:`from_code` converts to one of these classes. After a :class:`ClientError` the client must change its request;
+after a :class:`ServerError` it may retry.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Feature levels, which let a cluster run mixed versions during an upgrade.
 
 Each node announces the highest level that it supports. The level *in force* is replicated with the membership
-(:mod:`discovery.raft.protocol.configuration`). It starts at :data:`BASE` and never decreases. The leader raises it to
-:data:`FLOOR` at once, and further once every member has announced a higher one. Every new or changed command, log
+(:mod:`discovery.cluster.raft.protocol.configuration`). It starts at :data:`BASE` and never decreases. The leader raises
+it to :data:`FLOOR` at once, and further once every member has announced a higher one. Every new or changed command, log
 entry, peer message or snapshot section gets a level and is used only when that level is in force
 (docs/decisions/011-feature-levels.md).
 
@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from discovery.errors import ConfigError
+from discovery.base.errors import ConfigError
 
 BASE: Final = 1
 """The level of a version that announces none, and the initial level of every cluster."""
@@ -93,7 +93,7 @@ LOGOUTS: Final = 14
 MAX_ADDRESSES: Final = 14
 """A selection policy can limit the records in an A or AAAA answer."""
 OWN_KEYS: Final = 15
-"""A read or delete of a wider prefix leaves out the product's own keys (:mod:`discovery.reserved_keys.own_keys`)."""
+"""A read or delete of a wider prefix leaves out the product's own keys (``reserved_keys.own_keys``)."""
 SERVICE_ADDRESSES: Final = 15
 """Services can have an address that hosts balance. Agents report whether theirs does, and its silent tunnels."""
 PRIVATE_PROJECTS: Final = 15

@@ -10,8 +10,8 @@ that level, port names are RFC 6335 section 5.1 service names.
 The eviction *brake* delays expiry that would leave a service with less than ``min_healthy`` of its instances. *Log
 time* is the timestamp that the leader puts on Raft entries; it never decreases.
 
-A *feature level* numbers the formats and rules that all members support (:mod:`discovery.feature_levels`). Records are
-encoded as arrays, so a new field goes at the end.
+A *feature level* numbers the formats and rules that all members support (:mod:`discovery.base.feature_levels`). Records
+are encoded as arrays, so a new field goes at the end.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from typing import Final, Literal
 import msgspec
 from msgspec.structs import astuple
 
-from discovery import limits
+from discovery.base import limits
 
 Protocol = Literal["tcp", "udp", "sctp"]
 Status = Literal["ready", "not_ready", "draining", "maintenance"]
@@ -32,7 +32,7 @@ Doubt = Literal["port_unconfirmed", "probe", "queue"]
 """Evidence against a port that is weaker than a refusal."""
 PortFinding = Literal["port", Doubt]
 Suspicion = Literal["host", PortFinding]
-"""Why an instance is suspect. :data:`discovery.traffic.marks.REASONS` explains each value."""
+"""Why an instance is suspect. :data:`discovery.base.traffic.marks.REASONS` explains each value."""
 ServiceType = Literal["headless", "virtual", "external"]
 CheckType = Literal["http", "tcp", "grpc", "https", "alias"]
 OnFailure = Literal["not_ready", "deregister"]
@@ -169,7 +169,7 @@ class Mirror(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class Declared(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """An instance's own status and weight, and the holds that override them (:mod:`discovery.traffic.holds`).
+    """An instance's own status and weight, and the holds that override them (:mod:`discovery.base.traffic.holds`).
 
     Args:
         is_inactive: its service has another active host. Level 16. This is no kind of hold, because an edge of the
@@ -186,7 +186,7 @@ class Instance(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """The specification of one instance of a service, as registered, without lease and revisions.
 
     A host name as the address, and the fields from ``node`` on, need feature level 8. Those from ``host`` on need 10.
-    ``mirror`` and a mirror namespace (:mod:`discovery.naming.sites`) need 11, and ``follows_host`` needs 13.
+    ``mirror`` and a mirror namespace (:mod:`discovery.base.naming.sites`) need 11, and ``follows_host`` needs 13.
 
     Args:
         addresses: IPv4 and IPv6 literals in canonical form (:mod:`ipaddress`), in the client's order, or exactly one
@@ -210,7 +210,8 @@ class Instance(msgspec.Struct, frozen=True, gc=False, array_like=True):
         declared: set while it is held or inactive. ``status`` and ``weight`` are always the served ones. Level 14.
         status_is_reported: its client has set ``draining`` or ``maintenance`` after registering, so only that client
             can end it. Level 14. From level 16, that also goes for a ``not_ready`` from the client's own checks.
-        marks: why it is suspect, in sorted order (:mod:`discovery.traffic.marks`). No client can set them. Level 14.
+        marks: why it is suspect, in sorted order (:mod:`discovery.base.traffic.marks`). No client can set them. Level
+            14.
         doubt: set if the mark ``port`` is not certain. Level 15.
     """
 
@@ -287,7 +288,7 @@ class Instance(msgspec.Struct, frozen=True, gc=False, array_like=True):
     @property
     def is_mirrored(self) -> bool:
         """Whether it is a copy of an instance in another system: it has ``mirror`` or is in a mirror namespace."""
-        return self.mirror is not None or "@" in self.namespace  # see discovery.naming.sites
+        return self.mirror is not None or "@" in self.namespace  # see discovery.base.naming.sites
 
 
 class Verdict(msgspec.Struct, frozen=True, array_like=True):
@@ -327,7 +328,7 @@ class InstanceRecord(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class Policy(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """The rules that select among the ready instances of a service (:mod:`discovery.traffic.selection`).
+    """The rules that select among the ready instances of a service (:mod:`discovery.base.traffic.selection`).
 
     Args:
         prefer: some of ``host``, ``zone`` and ``region``, in that order.
@@ -351,7 +352,7 @@ class Policy(msgspec.Struct, frozen=True, gc=False, array_like=True):
 class Service(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """The settings of a service. They are optional: instances can register without them.
 
-    :mod:`discovery.service_settings` has the name, range, help and feature level of each.
+    :mod:`discovery.base.service_settings` has the name, range, help and feature level of each.
 
     Args:
         dns_ttl: seconds, or ``None``.
@@ -419,7 +420,7 @@ class KeyRecord(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class Lease(msgspec.Struct, gc=False, array_like=True):
-    """The replicated part of a lease. Its deadline exists only in the leader's memory (:mod:`discovery.lease.lessor`).
+    """The replicated part of a lease. Its deadline exists only in the leader's memory (``lease.lessor``).
 
     Args:
         id: random 63-bit number chosen by the proposer. The API shows it as 16 hex digits.
@@ -453,11 +454,11 @@ class Token(msgspec.Struct, frozen=True, gc=False, array_like=True):
     Args:
         name: a label. Clients send ``NAME.SECRET``, or ``NAME~SERIAL.SECRET`` after a rotation.
         digest: SHA-256 of the secret. The secret has 256 random bits, so a salt or a slow hash would add nothing.
-        rules: its permissions, in the syntax of :func:`discovery.access.acl.parse_rule`.
+        rules: its permissions, in the syntax of :func:`discovery.base.access.acl.parse_rule`.
         created_ms: Unix ms; 0 in the command that creates it.
         expires_ms: Unix ms, or 0 if it never expires.
         creator: the name of the token that created it, or else the client's address.
-        serial: the number of its rotations (:mod:`discovery.access.token_lifecycle`).
+        serial: the number of its rotations (:mod:`discovery.base.access.token_lifecycle`).
         renewed_ms: when a rotation or an extension last set ``expires_ms``, or 0.
         voucher_key: signs the vouchers with which edges restore its clients' services; empty until one needs it.
     """

@@ -12,8 +12,8 @@ from typing import Any, Final, Literal, TypedDict
 import msgspec
 from msgspec.structs import asdict, replace
 
-from discovery import feature_levels, limits
-from discovery.model import Policy, Service, ServiceType
+from discovery.base import feature_levels, limits
+from discovery.base.model import Policy, Service, ServiceType
 
 _NO_RULES: Final = Policy()
 _DEFAULTS: Final = asdict(Service("", "")) | asdict(_NO_RULES)
@@ -30,8 +30,8 @@ class Setting(msgspec.Struct, frozen=True):
         level: the feature level that any value but the default needs.
         bounds: the lowest and the highest stored value. An ``integer`` must have them.
         stored_as: its field in :class:`Service` or :class:`Policy`, if that differs from ``name``.
-        cleared_by: a flag of :class:`discovery.command.SetService`. Without that flag, a write keeps the stored value
-            instead of resetting it, so that a client that does not know the setting cannot erase it.
+        cleared_by: a flag of :class:`discovery.base.command.SetService`. Without that flag, a write keeps the stored
+            value instead of resetting it, so that a client that does not know the setting cannot erase it.
     """
 
     name: str

@@ -25,14 +25,14 @@ def main() -> None:
         sys.stderr.write("error: the discovery command does not run on Windows; use WSL 2 or a Linux container\n")
         sys.exit(2)
     if fd := os.environ.pop(STARTUP_VARIABLE, ""):  # the supervisor keeps whatever is imported before this point
-        from discovery.system import libraries
+        from discovery.base.system import libraries
 
         libraries.import_msgspec()
         from discovery.supervisor import main as supervisor
 
         sys.exit(supervisor.run(supervisor.read_startup(int(fd))))
     if sys.argv[1:2] == ["oci-hook"]:  # fast path: the container's start is blocked until the hook returns
-        from discovery.cli import oci_hook
+        from discovery.integrations.hooks import oci_hook
 
         sys.exit(oci_hook.main(sys.argv[2:]))
     # The imports are slow. A daemon must survive a reload meanwhile; the group unblocks SIGHUP for other commands.

@@ -16,8 +16,8 @@ from typing import Final
 import click
 
 from discovery import __version__
+from discovery.base.system import libraries
 from discovery.cli.common.command import CONTEXT_SETTINGS, Group
-from discovery.system import libraries
 
 EPILOG: Final = """\b
 Quick start (the first two commands keep running, so start each in a separate terminal):
@@ -44,84 +44,87 @@ Exit codes: 0 success, 1 failure, 2 usage or configuration error."""
 # repeated here so that `--help` and the completion of a command's name import no command.
 COMMANDS: Final = {
     "Everyday": {
-        "dev": ("admin.dev:dev", "Run three local nodes and a sample service."),
-        "status": ("admin.status:status", "Check the cluster's health, and list services that are down."),
-        "services": ("services.catalog:services", "List the services in a namespace."),
-        "instances": ("services.catalog:instances", "List instances, their hosts, and why they are not ready."),
-        "explain": ("services.explain:explain", "Explain why a service is down, or how a name resolves."),
-        "calls": ("services.calls:calls", "List who calls each service, and who is refused."),
-        "run": ("services.run:run", "Run a command and keep it registered while it runs."),
-        "register": ("services.instance:register", "Register or replace an instance of a service."),
-        "deregister": ("services.instance:deregister", "Remove an instance of a service."),
-        "drain": ("services.drain:drain", "Take instances or a whole host out of DNS until `undrain`."),
-        "undrain": ("services.drain:undrain", "Put drained instances back into DNS."),
+        "dev": ("cli.admin.dev:dev", "Run three local nodes and a sample service."),
+        "status": ("cli.admin.status:status", "Check the cluster's health, and list services that are down."),
+        "services": ("cli.services.catalog:services", "List the services in a namespace."),
+        "instances": ("cli.services.catalog:instances", "List instances, their hosts, and why they are not ready."),
+        "explain": ("cli.services.explain:explain", "Explain why a service is down, or how a name resolves."),
+        "calls": ("cli.services.calls:calls", "List who calls each service, and who is refused."),
+        "run": ("cli.services.run:run", "Run a command and keep it registered while it runs."),
+        "register": ("cli.services.instance:register", "Register or replace an instance of a service."),
+        "deregister": ("cli.services.instance:deregister", "Remove an instance of a service."),
+        "drain": ("cli.services.drain:drain", "Take instances or a whole host out of DNS until `undrain`."),
+        "undrain": ("cli.services.drain:undrain", "Put drained instances back into DNS."),
     },
     "Setup": {
-        "init": ("setup.commands:init", "Start a secure cluster on this host, or rebuild one."),
-        "join": ("setup.commands:join", "Add this host to a cluster, as a node or an edge."),
+        "init": ("cli.setup.commands:init", "Start a secure cluster on this host, or rebuild one."),
+        "join": ("cli.setup.commands:join", "Add this host to a cluster, as a node or an edge."),
         "setup-engine": (
-            "setup.commands:setup_engine",
+            "cli.setup.commands:setup_engine",
             "Make Docker or Podman resolve names through this host.",
         ),
-        "setup-resolver": ("setup.commands:setup_resolver", "Make this host's programs resolve the cluster's names."),
-        "upgrade": ("daemon.upgrade:upgrade", "Switch the running daemon to the installed version."),
-        "set-address": ("setup.commands:set_address", "Change the IP address of this node or edge."),
+        "setup-resolver": (
+            "cli.setup.commands:setup_resolver",
+            "Make this host's programs resolve the cluster's names.",
+        ),
+        "upgrade": ("cli.daemon.upgrade:upgrade", "Switch the running daemon to the installed version."),
+        "set-address": ("cli.setup.commands:set_address", "Change the IP address of this node or edge."),
         "check-config": (
-            "daemon.check_config:check_config",
+            "cli.daemon.check_config:check_config",
             "Validate the configuration and show where each value is set.",
         ),
     },
     "Instances": {
-        "maintenance": ("services.drain:maintenance", "Start or end the maintenance of instances."),
-        "weight": ("services.drain:weight", "Override the weight of instances, or end that."),
-        "service": ("services.service:service", "Shift a service's traffic, or manage its settings."),
-        "heartbeat": ("services.instance:heartbeat", "Renew the lease of an instance."),
+        "maintenance": ("cli.services.drain:maintenance", "Start or end the maintenance of instances."),
+        "weight": ("cli.services.drain:weight", "Override the weight of instances, or end that."),
+        "service": ("cli.services.service:service", "Shift a service's traffic, or manage its settings."),
+        "heartbeat": ("cli.services.instance:heartbeat", "Renew the lease of an instance."),
     },
     "Data": {
-        "namespaces": ("services.catalog:namespaces", "List the namespaces."),
-        "resolve": ("services.catalog:resolve", "Show a node's DNS answer for a name."),
-        "events": ("services.catalog:events", "Show recent registrations, expiries and other events."),
-        "watch": ("services.watch:watch", "Stream changes to instances or keys."),
-        "kv": ("services.kv:kv", "Read and write the key-value store."),
+        "namespaces": ("cli.services.catalog:namespaces", "List the namespaces."),
+        "resolve": ("cli.services.catalog:resolve", "Show a node's DNS answer for a name."),
+        "events": ("cli.services.catalog:events", "Show recent registrations, expiries and other events."),
+        "watch": ("cli.services.watch:watch", "Stream changes to instances or keys."),
+        "kv": ("cli.services.kv:kv", "Read and write the key-value store."),
     },
     "Containers": {
-        "track": ("daemon.track:track", "Register Docker and Podman containers by their labels."),
-        "project": ("services.project:project", "Let a Compose project span hosts, or list the projects."),
-        "overlay": ("daemon.overlay:overlay", "Let containers on different hosts call each other."),
-        "oci-hook": ("attend:hook", "Report a container from an OCI runtime hook."),
-        "attend": ("attend:attend", "Run the attendant for OCI hooks and the CNI plugin."),
+        "track": ("cli.daemon.track:track", "Register Docker and Podman containers by their labels."),
+        "project": ("cli.services.project:project", "Let a Compose project span hosts, or list the projects."),
+        "overlay": ("cli.daemon.overlay:overlay", "Let containers on different hosts call each other."),
+        "oci-hook": ("integrations.hooks.attend:hook", "Report a container from an OCI runtime hook."),
+        "attend": ("integrations.hooks.attend:attend", "Run the attendant for OCI hooks and the CNI plugin."),
     },
     "Cluster": {
-        "members": ("admin.cluster:members", "List the nodes and edges, or add, update or remove a member."),
-        "leader": ("admin.cluster:leader", "Show the leader, or transfer leadership."),
-        "settings": ("admin.cluster:settings", "Show or change the cluster-wide settings."),
-        "snapshot": ("admin.snapshot:snapshot", "Save, inspect and restore backups."),
-        "recover": ("admin.recover:recover", "Rebuild a cluster from one node after losing the quorum."),
-        "drill": ("admin.drill:drill", "Inject failures and report their effect on clients."),
+        "members": ("cli.admin.cluster:members", "List the nodes and edges, or add, update or remove a member."),
+        "leader": ("cli.admin.cluster:leader", "Show the leader, or transfer leadership."),
+        "settings": ("cli.admin.cluster:settings", "Show or change the cluster-wide settings."),
+        "snapshot": ("cli.admin.snapshot:snapshot", "Save, inspect and restore backups."),
+        "recover": ("cli.admin.recover:recover", "Rebuild a cluster from one node after losing the quorum."),
+        "drill": ("cli.admin.drill:drill", "Inject failures and report their effect on clients."),
     },
     "Security": {
-        "login": ("setup.login:login", "Give this user a client profile for a cluster."),
-        "whoami": ("admin.tokens:whoami", "Show the token in use and what it may do."),
-        "certs": ("admin.certs:certs", "Create, renew, rotate and inspect TLS certificates."),
-        "secret": ("admin.rotate:secret", "Manage the secret that authenticates the nodes."),
-        "tokens": ("admin.tokens:tokens", "Create, list, rotate and revoke API tokens and join tokens."),
-        "issuers": ("admin.issuers:issuers", "Let workloads log in with their platform's JWT."),
-        "audit": ("admin.audit:audit", "Show who changed what in the cluster."),
+        "login": ("cli.setup.login:login", "Give this user a client profile for a cluster."),
+        "whoami": ("cli.admin.tokens:whoami", "Show the token in use and what it may do."),
+        "certs": ("cli.admin.certs:certs", "Create, renew, rotate and inspect TLS certificates."),
+        "secret": ("cli.admin.rotate:secret", "Manage the secret that authenticates the nodes."),
+        "tokens": ("cli.admin.tokens:tokens", "Create, list, rotate and revoke API tokens and join tokens."),
+        "issuers": ("integrations.login.commands:issuers", "Let workloads log in with their platform's JWT."),
+        "audit": ("cli.admin.audit:audit", "Show who changed what in the cluster."),
     },
     "Integrations": {
-        "sync": ("sync.group:sync", "Mirror services from another cluster or registry."),
-        "xds": ("admin.xds:xds", "Connect Envoy and gRPC clients over xDS."),
+        "sync": ("integrations.syncs.commands.group:sync", "Mirror services from another cluster or registry."),
+        "xds": ("integrations.envoy.commands:xds", "Connect Envoy and gRPC clients over xDS."),
     },
     "Daemon": {
-        "serve": ("daemon.serve:serve", "Run a cluster node with its HTTP API and DNS server."),
-        "edge": ("daemon.edge:edge", "Run a host agent that does not join Raft."),
-        "health": ("daemon.health:health", "Check that the node on this host is alive."),
+        "serve": ("cli.daemon.serve:serve", "Run a cluster node with its HTTP API and DNS server."),
+        "edge": ("cli.daemon.edge:edge", "Run a host agent that does not join Raft."),
+        "health": ("cli.daemon.health:health", "Check that the node on this host is alive."),
     },
     "Other": {
-        "completion": ("admin.about:completion", "Print the completion script for a shell."),
-        "manual": ("admin.manual:manual", "Print the man page or a reference in Markdown."),
-        "version": ("admin.about:version", "Show the version of this program."),
-        "help": ("admin.about:help_", "Show the help of a command."),
+        "completion": ("cli.admin.about:completion", "Print the completion script for a shell."),
+        "manual": ("cli.admin.manual:manual", "Print the man page or a reference in Markdown."),
+        "version": ("cli.admin.about:version", "Show the version of this program."),
+        "help": ("cli.admin.about:help_", "Show the help of a command."),
     },
 }
 # The other commands only send requests or read files, and also work on other Unix systems.
@@ -140,7 +143,7 @@ class _LazyCommands(Mapping[str, click.Command]):
 
     def __getitem__(self, name: str) -> click.Command:
         libraries.import_msgspec()
-        command: click.Command = pkgutil.resolve_name(f"discovery.cli.{_LOCATIONS[name]}")
+        command: click.Command = pkgutil.resolve_name(f"discovery.{_LOCATIONS[name]}")
         return command
 
     def __iter__(self) -> Iterator[str]:

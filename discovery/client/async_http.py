@@ -23,14 +23,14 @@ from typing import Any, Final, Self
 import aiohttp
 from yarl import URL
 
+from discovery.base.credentials import client_tls
+from discovery.base.retry.server_list import InvalidServer, ServerList
 from discovery.client import protocol
 from discovery.client.login import Login
 from discovery.client.protocol import FAILOVER_STATUSES as FAILOVER_STATUSES
 from discovery.client.protocol import Attempts, Request, Sleep, Stream
 from discovery.client.protocol import Unreachable as Unreachable
 from discovery.client.servers import to_list
-from discovery.retry.server_list import InvalidServer, ServerList
-from discovery.security import client_tls
 
 CONNECT_TIMEOUT_S: Final = 1.0
 TIMEOUT_S: Final = 12.0  # with a single server; longer than the server's 10 s write timeout

@@ -21,7 +21,10 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, Final, Required, TypedDict, cast, get_args
 
-from discovery import limits
+from discovery.base import limits
+from discovery.base.credentials import client_tls
+from discovery.base.syntax import inputs
+from discovery.base.system import host
 from discovery.client import bulk, default_stop, errors, follower, http, profile
 from discovery.client.balancer import Balancer
 from discovery.client.cache_state import CacheState
@@ -40,9 +43,6 @@ from discovery.client.stop_signal import Guard, exit_handlers, warn_under_uwsgi
 from discovery.client.watch_state import KeyState, WatchState
 from discovery.client.worker_file import WorkerFile
 from discovery.client.worker_state import WorkerState
-from discovery.security import client_tls
-from discovery.syntax import inputs
-from discovery.system import host
 
 logger: Final = logging.getLogger("discovery.client")
 

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from discovery import limits
+from discovery.base import limits
 from discovery.client import errors
 from discovery.client.protocol import API, Operation, Response, instance_path, with_query
 

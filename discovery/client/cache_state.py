@@ -10,6 +10,9 @@ import math
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
+from discovery.base.naming import sites
+from discovery.base.traffic.reach import Viewpoint
+from discovery.base.traffic.selection import Position
 from discovery.client.instance import Instance
 from discovery.client.operations import Operations
 from discovery.client.service_state import (
@@ -23,9 +26,6 @@ from discovery.client.service_state import (
 )
 from discovery.client.watch_cursor import Batch, WatchCursor, is_progress
 from discovery.client.watch_state import WatchState
-from discovery.naming import sites
-from discovery.traffic.reach import Viewpoint
-from discovery.traffic.selection import Position
 
 _OWN_AGENT_S: Final = 30.0  # long enough for a round of attempts at servers that do not respond
 

@@ -15,12 +15,12 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final, Protocol
 
-from discovery.access import trust
+from discovery.base.access import trust
+from discovery.base.credentials import client_tls
+from discovery.base.retry import server_list
 from discovery.client import known_cluster, profile
 from discovery.client.http import API, Client, Unreachable
 from discovery.client.servers import learned_members
-from discovery.retry import server_list
-from discovery.security import client_tls
 
 logger: Final = logging.getLogger("discovery.client")
 

@@ -16,6 +16,7 @@ import math
 from collections.abc import Callable, Container, Sequence
 from typing import Final
 
+from discovery.base.retry.server_list import ServerList
 from discovery.client import bulk, errors
 from discovery.client.instance import Instance
 from discovery.client.operations import Operations
@@ -25,7 +26,6 @@ from discovery.client.registration_state import LEAVE_TIMEOUT_S
 from discovery.client.renewal import ChosenAddresses, Renewal
 from discovery.client.worker_file import Record, WorkerFile
 from discovery.client.worker_state import TURN_RETRY_S, leave_as_last
-from discovery.retry.server_list import ServerList
 
 logger: Final = logging.getLogger("discovery.client")
 

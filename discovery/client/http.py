@@ -21,6 +21,8 @@ from pathlib import Path
 from typing import BinaryIO, Final, Self
 from urllib.parse import urlsplit
 
+from discovery.base.credentials import client_tls
+from discovery.base.retry.server_list import ServerList, server_url
 from discovery.client import forks
 from discovery.client.login import Login
 from discovery.client.protocol import API as API
@@ -43,8 +45,6 @@ from discovery.client.protocol import with_query as with_query
 from discovery.client.servers import DEFAULT_SERVER as DEFAULT_SERVER
 from discovery.client.servers import InvalidServer as InvalidServer
 from discovery.client.servers import to_list
-from discovery.retry.server_list import ServerList, server_url
-from discovery.security import client_tls
 
 TIMEOUT_S: Final = 15.0  # longer than the server's 10 s write timeout
 

@@ -8,11 +8,11 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal, NoReturn, Self
 
-from discovery import limits
+from discovery.base import limits
+from discovery.base.naming import sites
+from discovery.base.syntax import inputs
+from discovery.base.traffic import reach
 from discovery.client.errors import InvalidArgument
-from discovery.naming import sites
-from discovery.syntax import inputs
-from discovery.traffic import reach
 
 Status = Literal["ready", "not_ready", "draining", "maintenance"]
 

@@ -15,9 +15,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from discovery.access import trust
-from discovery.retry import server_list
-from discovery.system import atomic_file, user_files
+from discovery.base.access import trust
+from discovery.base.retry import server_list
+from discovery.base.system import atomic_file, user_files
 
 DEPARTED_MAX: Final = 256
 

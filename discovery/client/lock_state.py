@@ -16,11 +16,11 @@ import math
 from dataclasses import replace
 from typing import Final
 
+from discovery.base.retry.backoff import retry_delay_s
 from discovery.client import errors
 from discovery.client.operations import KeyValue, Operations
 from discovery.client.protocol import Operation, Request, Response, Sleep, Unreachable, path, with_query
 from discovery.client.renewal import Renewal
-from discovery.retry.backoff import retry_delay_s
 
 PREFIX: Final = "locks/"
 SAFE_TTL_FRACTION: Final = 0.9  # the rest allows for clock drift, and for the delay in signaling the loss

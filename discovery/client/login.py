@@ -17,11 +17,11 @@ from http import HTTPStatus
 from pathlib import Path
 from typing import Any, Final
 
+from discovery.base.retry.backoff import retry_delay_s
+from discovery.base.system import user_files
+from discovery.base.text import printable
 from discovery.client import errors, forks
 from discovery.client.protocol import Clock, Operation, Request, Response, Sleep, Unreachable, failing_over_until, path
-from discovery.retry.backoff import retry_delay_s
-from discovery.system import user_files
-from discovery.text import printable
 
 TIMEOUT_S: Final = 3.0  # for each server: at most this while the token works, and at least this otherwise
 TIMEOUT_S_MAX: Final = 15.0

@@ -8,7 +8,11 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, Protocol, Self
 
-from discovery import limits
+from discovery.base import limits
+from discovery.base.naming import sites
+from discovery.base.retry.backoff import retry_delay_s
+from discovery.base.retry.server_list import ServerList, staleness_s
+from discovery.base.traffic import selection
 from discovery.client import errors
 from discovery.client.instance import Instance
 from discovery.client.problem import format_reason
@@ -34,10 +38,6 @@ from discovery.client.service_state import (
     parse_position,
     parse_viewpoint,
 )
-from discovery.naming import sites
-from discovery.retry.backoff import retry_delay_s
-from discovery.retry.server_list import ServerList, staleness_s
-from discovery.traffic import selection
 
 SERVER_TIMEOUT_S: Final = 3.0  # with several servers, the next one is tried after this time
 RETRY_S_MAX: Final = 0.5  # a caller is waiting, and an election takes less than a second

@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 from typing import Any
 
+from discovery.base.text import printable
 from discovery.client.protocol import OUTCOME_UNKNOWN, Response
-from discovery.text import printable
 
 
 def format_problem(response: Response) -> str:

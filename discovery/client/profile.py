@@ -16,10 +16,10 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import urlsplit
 
+from discovery.base.credentials import client_tls
+from discovery.base.system import atomic_file, user_files
 from discovery.client import known_cluster, login
 from discovery.client.servers import DEFAULT_SERVER, server_url, split_servers
-from discovery.security import client_tls
-from discovery.system import atomic_file, user_files
 
 VARIABLE: Final = "DISCOVERY_PROFILE"
 SERVER_VARIABLE: Final = "DISCOVERY_SERVER"

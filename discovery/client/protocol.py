@@ -15,7 +15,7 @@ from functools import partial
 from typing import Any, Final, cast
 from urllib.parse import quote, urlencode
 
-from discovery.retry.server_list import ServerList
+from discovery.base.retry.server_list import ServerList
 
 COMMITTED: Final = {"X-Registry-View": "off"}
 """The headers of a read that must not show what only the server's own host knows."""

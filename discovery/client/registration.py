@@ -6,11 +6,11 @@ import threading
 import time
 from collections.abc import Callable, Mapping
 
+from discovery.base.system import host
 from discovery.client import runner
 from discovery.client.http import Client
 from discovery.client.protocol import Operation
 from discovery.client.registration_state import RegistrationState
-from discovery.system import host
 
 
 class Registration(RegistrationState):

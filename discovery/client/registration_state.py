@@ -29,7 +29,10 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Final, Literal
 
-from discovery import limits
+from discovery.base import limits
+from discovery.base.retry.server_list import ServerList
+from discovery.base.traffic import removals
+from discovery.base.traffic.health import WAS_FAILING
 from discovery.client import errors
 from discovery.client.instance import Instance
 from discovery.client.operations import Operations
@@ -46,9 +49,6 @@ from discovery.client.protocol import (
     with_query,
 )
 from discovery.client.renewal import ChosenAddresses, Renewal
-from discovery.retry.server_list import ServerList
-from discovery.traffic import removals
-from discovery.traffic.health import WAS_FAILING
 
 type Phase = Literal["registering", "registered", "retrying", "superseded", "closed"]
 

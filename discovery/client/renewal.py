@@ -6,8 +6,8 @@ import math
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
+from discovery.base.retry.backoff import retry_delay_s
 from discovery.client.protocol import HEARTBEATS_PER_TTL, Response
-from discovery.retry.backoff import retry_delay_s
 
 TIMEOUT_S_MIN: Final = 0.25
 TIMEOUT_S_MAX: Final = 5.0

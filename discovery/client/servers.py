@@ -7,9 +7,9 @@ import weakref
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from discovery.retry.server_list import DEFAULT_PORT, ServerList
-from discovery.retry.server_list import InvalidServer as InvalidServer
-from discovery.retry.server_list import server_url as server_url
+from discovery.base.retry.server_list import DEFAULT_PORT, ServerList
+from discovery.base.retry.server_list import InvalidServer as InvalidServer
+from discovery.base.retry.server_list import server_url as server_url
 
 DEFAULT_SERVER: Final = f"http://127.0.0.1:{DEFAULT_PORT}"
 _learning: Final[weakref.WeakSet[ServerList]] = weakref.WeakSet()

@@ -1,6 +1,6 @@
 """A service as a client sees it, and the choice of an instance under its policy. Free of I/O.
 
-The rules are those of :mod:`discovery.traffic.selection`, which the servers apply too.
+The rules are those of :mod:`discovery.base.traffic.selection`, which the servers apply too.
 """
 
 from __future__ import annotations
@@ -11,12 +11,12 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple, Self
 
-from discovery import limits
+from discovery.base import limits
+from discovery.base.traffic import reach, selection
+from discovery.base.traffic.health import is_published
+from discovery.base.traffic.selection import Position, Step
 from discovery.client.errors import InvalidArgument, NoInstances
 from discovery.client.instance import Instance, seen_from, select, tag_set
-from discovery.traffic import reach, selection
-from discovery.traffic.health import is_published
-from discovery.traffic.selection import Position, Step
 
 FILTERS_MAX: Final = 32  # combinations of tags and metadata whose result a state remembers
 _PPM: Final = 1_000_000
@@ -64,7 +64,7 @@ class Selection:
 
 
 class Policy(NamedTuple):
-    """The rules of a service, as in :class:`discovery.traffic.selection.Rules`."""
+    """The rules of a service, as in :class:`discovery.base.traffic.selection.Rules`."""
 
     prefer: tuple[str, ...] = ()
     prefer_min: int = 1

@@ -8,11 +8,11 @@ import time
 from collections.abc import Mapping
 from typing import Final
 
+from discovery.base.retry.backoff import retry_delay_s
 from discovery.client.http import FAILOVER_STATUSES, Client, Response, Unreachable
 from discovery.client.problem import format_problem
 from discovery.client.protocol import COMMITTED
 from discovery.client.watch_cursor import Batch, BatchHandler, WatchCursor
-from discovery.retry.backoff import retry_delay_s
 
 READ_TIMEOUT_S: Final = 40.0  # a node sends a progress message every 15 s
 RETRY_S_MAX: Final = 5.0

@@ -17,13 +17,13 @@ import math
 from collections.abc import Callable, Mapping
 from typing import Final, Self
 
-from discovery import limits
+from discovery.base import limits
+from discovery.base.retry import server_list
+from discovery.base.retry.backoff import RETRY_S_MAX, retry_delay_s
 from discovery.client import errors
 from discovery.client.operations import SERVER_TIMEOUT_S, KeyValue, Operations
 from discovery.client.protocol import Operation, Response, Sleep, Stream, Unreachable
 from discovery.client.watch_cursor import Batch, WatchCursor, is_progress
-from discovery.retry import server_list
-from discovery.retry.backoff import RETRY_S_MAX, retry_delay_s
 
 logger: Final = logging.getLogger("discovery.client")
 

@@ -20,10 +20,10 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from discovery.base.system import proc_sockets
 from discovery.client.forks import PerProcess
 from discovery.client.registration_state import CHECK_STATUSES
 from discovery.client.stop_signal import GUNICORN, remaining_s
-from discovery.system import proc_sockets
 
 try:
     import fcntl

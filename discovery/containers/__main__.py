@@ -6,7 +6,7 @@ import argparse
 import signal
 from pathlib import Path
 
-from discovery.system import standby
+from discovery.base.system import standby
 
 if __name__ == "__main__":
     # The imports are slow, and a tracker that is stopped during them must still renew the leases.
@@ -15,9 +15,9 @@ if __name__ == "__main__":
 with standby.reporting_failure():
     import msgspec
 
+    from discovery.base.system import log
     from discovery.containers.model.settings import ChildSettings
     from discovery.containers.tracker.main import run_until_signal, serve
-    from discovery.system import log
 
 parser = argparse.ArgumentParser(prog="discovery.containers", description="Run the container tracker of a node.")
 parser.add_argument("--settings", required=True, help="JSON, see discovery/containers/model/settings.py")

@@ -18,8 +18,8 @@ from typing import Any, Final
 
 import msgspec
 
+from discovery.base.system.differences import Difference, difference, patched
 from discovery.containers.model.messages import RECORDS
-from discovery.system.differences import Difference, difference, patched
 
 logger: Final = logging.getLogger(__name__)
 

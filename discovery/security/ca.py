@@ -1,8 +1,8 @@
 """A small certificate authority (CA) for one cluster. It works on PEM bytes and does no I/O.
 
 No process of the daemon imports this module, because ``cryptography`` costs memory. Its certificates meet
-the requirements of :mod:`discovery.security.server_tls`: they contain the node id as a DNS name, and are valid for both
-servers and clients.
+the requirements of :mod:`discovery.base.credentials.server_tls`: they contain the node id as a DNS name, and are valid
+for both servers and clients.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from discovery import model
-from discovery.errors import InvalidInput
+from discovery.base import model
+from discovery.base.errors import InvalidInput
 
 DAYS_MAX: Final = 36_500
 DAY_S: Final = 86_400

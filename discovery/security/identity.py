@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from discovery.access import trust
-from discovery.errors import InvalidInput, Unavailable
+from discovery.base.access import trust
+from discovery.base.errors import InvalidInput, Unavailable
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePublicKey

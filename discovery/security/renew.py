@@ -12,12 +12,12 @@ import time
 
 import msgspec
 
-from discovery.access import trust
-from discovery.errors import InvalidInput
+from discovery.base.access import trust
+from discovery.base.credentials.renewal_plan import Managed, Report, Request, renewal_time
+from discovery.base.credentials.server_tls import format_time
+from discovery.base.errors import InvalidInput
+from discovery.base.system import atomic_file, user_files
 from discovery.security import ca
-from discovery.security.renewal_plan import Managed, Report, Request, renewal_time
-from discovery.security.server_tls import format_time
-from discovery.system import atomic_file, user_files
 
 
 def renew(request: Request, now: float) -> Report:

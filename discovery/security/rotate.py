@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X
 from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
-from discovery.errors import InvalidInput
+from discovery.base.errors import InvalidInput
 from discovery.security import ca
 
 _NONCE_BYTES: Final = 12

@@ -9,8 +9,8 @@ import subprocess
 from collections.abc import Callable
 from typing import Final
 
-from discovery.retry.backoff import retry_delay_s
-from discovery.system import liveness
+from discovery.base.retry.backoff import retry_delay_s
+from discovery.base.system import liveness
 
 logger: Final = logging.getLogger("discovery.supervisor")
 

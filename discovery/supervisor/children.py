@@ -16,12 +16,12 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
-from discovery import limits
+from discovery.base import limits
+from discovery.base.system.socket_keeper import Keeper
 from discovery.supervisor import launch, upgrade
 from discovery.supervisor.child import AdoptedProcess, Child
 from discovery.supervisor.control import Channel
 from discovery.supervisor.successor import Successor
-from discovery.system.socket_keeper import Keeper
 
 MessageHandler = Callable[[dict[str, Any]], None]
 

@@ -12,10 +12,10 @@ from typing import Final
 
 import msgspec
 
-from discovery.config import reload
-from discovery.config.schema import Config
+from discovery.base.config import reload
+from discovery.base.config.schema import Config
+from discovery.base.system import syscalls
 from discovery.supervisor import launch
-from discovery.system import syscalls
 
 TIMEOUT_S: Final = 120
 

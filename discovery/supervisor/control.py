@@ -1,4 +1,4 @@
-"""The supervisor's end of the control channel to the node process. :mod:`discovery.frontend.control` is the other end.
+"""The supervisor's end of the control channel to the node process. ``frontend.control`` is the other end.
 
 Each node process gets a new socket pair, which carries one JSON object per line. The format must stay compatible across
 versions.

@@ -18,17 +18,17 @@ from typing import Any, Final
 
 import msgspec
 
-from discovery.config.addresses import is_wildcard, listen_address
-from discovery.config.schema import AUTO, Config
+from discovery.base.config.addresses import is_wildcard, listen_address
+from discovery.base.config.schema import AUTO, Config
+from discovery.base.errors import ConfigError
+from discovery.base.system import atomic_file, liveness, process, standby, syscalls
 from discovery.containers.model.settings import ChildSettings
-from discovery.errors import ConfigError
 from discovery.supervisor.sockets import Sockets, bound_address, preferred_address
-from discovery.system import atomic_file, liveness, process, standby, syscalls
 
 CommandLine = tuple[Sequence[str], Sequence[int]]
 """The module and arguments of a process, and the file descriptors that it inherits."""
 Versions = dict[bytes, tuple[int, ...] | None]
-"""The :class:`~discovery.system.file_changes.Version` of each file. The supervisor only passes them on."""
+"""The :class:`~discovery.base.system.file_changes.Version` of each file. The supervisor only passes them on."""
 
 FEED_SOCKET: Final = "feed"
 TRACKER_SOCKET: Final = "news"  # the path of the directory leaves room for a socket name of four letters
@@ -51,7 +51,7 @@ class NodeSettings(msgspec.Struct, frozen=True):
         control_fd: the control channel to the supervisor.
         feed: the path of the Unix socket over which DNS workers receive changes.
         dns: the workers' settings; see :mod:`discovery.dns.zone.settings`.
-        liveness_stamp: ``FD:POSITION``; see :mod:`discovery.system.liveness`.
+        liveness_stamp: ``FD:POSITION``; see :mod:`discovery.base.system.liveness`.
         xds_fds: the listening sockets for xDS; empty if it is disabled.
         config_file: the path of the configuration file, if there is one.
         versions_file: says which hosts and zone files to watch; see :meth:`Launcher.save_versions`.
@@ -159,7 +159,7 @@ def spawn(arguments: Sequence[str], fds: Sequence[int], standby_fd: int | None =
 
     Its stdout goes to stderr, because the supervisor's stdout carries only the ready line. It runs in its own session,
     so that Ctrl-C reaches only the supervisor, which controls the shutdown order. With ``standby_fd``, it only loads
-    and then waits (:mod:`discovery.system.standby`).
+    and then waits (:mod:`discovery.base.system.standby`).
     """
     parent = os.getpid()
     environment = dict(os.environ)

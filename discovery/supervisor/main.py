@@ -5,10 +5,10 @@ tracks the processes.
 
 The supervisor must not fail, so it is minimal: one thread with a ``select`` loop over a signal pipe and the control
 channel, and no asyncio, HTTP, Raft or registry. It reaps orphans, so it can be PID 1 of a container. If it dies, the
-kernel kills its children (:func:`discovery.system.process.die_with_parent`).
+kernel kills its children (:func:`discovery.base.system.process.die_with_parent`).
 
 SIGTERM shuts down gracefully, SIGUSR2 upgrades to the installed version (:mod:`discovery.supervisor.upgrade`), and
-SIGHUP reloads the certificates and the configuration (:mod:`discovery.config.reload`). The node process asks for a
+SIGHUP reloads the certificates and the configuration (:mod:`discovery.base.config.reload`). The node process asks for a
 reload of the hosts and zone files when they change. It watches them so that a hung file system cannot stop this loop.
 """
 
@@ -30,14 +30,14 @@ import msgspec
 from msgspec.structs import replace
 
 from discovery import __version__
-from discovery.config.schema import Config
-from discovery.errors import ConfigError
+from discovery.base.config.schema import Config
+from discovery.base.errors import ConfigError
+from discovery.base.system import log, log_file, process, sd_notify, syscalls
 from discovery.supervisor import launch, parked, upgrade, upgrade_status, watchdog
 from discovery.supervisor.child import Child, describe_exit
 from discovery.supervisor.children import Children
 from discovery.supervisor.config_reader import ConfigReader, Reading, Reread, Sources
 from discovery.supervisor.sockets import Sockets, adopt, effective_config, keep_configured, open_sockets
-from discovery.system import log, log_file, process, sd_notify, syscalls
 
 logger: Final = logging.getLogger(__name__)
 

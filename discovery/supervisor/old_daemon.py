@@ -6,8 +6,8 @@ from pathlib import Path
 
 import msgspec
 
-from discovery import feature_levels
-from discovery.errors import ConfigError
+from discovery.base import feature_levels
+from discovery.base.errors import ConfigError
 from discovery.supervisor import upgrade_status
 
 

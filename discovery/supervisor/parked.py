@@ -13,8 +13,8 @@ import socket
 from collections.abc import MutableMapping, Sequence
 from typing import Final
 
-from discovery.system import socket_keeper
-from discovery.system.sd_notify import Notifier
+from discovery.base.system import socket_keeper
+from discovery.base.system.sd_notify import Notifier
 
 NAME: Final = "parked-dns"
 FIRST_FD: Final = 3  # SD_LISTEN_FDS_START

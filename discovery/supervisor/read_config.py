@@ -9,11 +9,11 @@ from pathlib import Path
 
 import msgspec
 
-from discovery.config import loader, reload, static_names
-from discovery.config.schema import Config
-from discovery.errors import ConfigError
+from discovery.base.config import loader, reload, static_names
+from discovery.base.config.schema import Config
+from discovery.base.errors import ConfigError
+from discovery.base.system import file_changes, user_files
 from discovery.supervisor.config_reader import Reading, Request, Reread, Sources
-from discovery.system import file_changes, user_files
 
 
 def read_records(config: Config) -> Reading:

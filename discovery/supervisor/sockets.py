@@ -19,10 +19,10 @@ from typing import Final, Literal
 
 import msgspec
 
-from discovery.config.addresses import WILDCARDS, listen_address
-from discovery.config.schema import BY_KEY, Config, value_of, with_value
-from discovery.errors import ConfigError
-from discovery.syntax import inputs
+from discovery.base.config.addresses import WILDCARDS, listen_address
+from discovery.base.config.schema import BY_KEY, Config, value_of, with_value
+from discovery.base.errors import ConfigError
+from discovery.base.syntax import inputs
 
 logger: Final = logging.getLogger(__name__)
 

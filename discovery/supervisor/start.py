@@ -22,15 +22,15 @@ from typing import Final
 
 import msgspec
 
-from discovery.config.schema import Config, RawConfig
-from discovery.config.validation import check_exposure, read_secret
+from discovery.base.config.schema import Config, RawConfig
+from discovery.base.config.validation import check_exposure, read_secret
+from discovery.base.errors import ConfigError, CorruptData, NotFound
+from discovery.base.system import log, private_directory, process, standby, syscalls
 from discovery.containers import lock
 from discovery.containers.model import overlay_files
-from discovery.errors import ConfigError, CorruptData, NotFound
 from discovery.supervisor import STARTUP_VARIABLE, main, old_daemon, read_config, upgrade, upgrade_status
 from discovery.supervisor.config_reader import Sources
 from discovery.supervisor.sockets import effective_config
-from discovery.system import log, private_directory, process, standby, syscalls
 
 logger: Final = logging.getLogger("discovery.supervisor.main")
 
@@ -119,12 +119,12 @@ def _run_preflight(config: Config) -> int:
         if config.xds.listen or upgrade.inherited_addresses().get("xds"):
             upgrade.check_xds_packages()
         # Imported here, because only the preflight process may import Raft and the client.
-        cluster_preflight = importlib.import_module("discovery.node.cluster_preflight")
+        cluster_preflight = importlib.import_module("discovery.daemon.node.cluster_preflight")
         http_addresses = upgrade.inherited_addresses().get("http", [])
         if config.edge.follow:
             cluster_preflight.check_level(config, http_addresses)
         else:
-            importlib.import_module("discovery.node.main").check_compatibility(config)
+            importlib.import_module("discovery.daemon.node.main").check_compatibility(config)
             cluster_preflight.check_login_rules(config, http_addresses)
     except (ConfigError, CorruptData) as error:
         logger.error("upgrade preflight check failed: %s", error.detail)

@@ -1,4 +1,4 @@
-"""A process of the installed version that loads during an upgrade. :mod:`discovery.system.standby` is its own side."""
+"""A process of the installed version that loads during an upgrade. ``system.standby`` is its own side."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ import subprocess
 from collections.abc import Callable
 from typing import cast
 
+from discovery.base.system import standby
 from discovery.supervisor.child import Child, describe_exit
-from discovery.system import standby
 
 
 def read_message(sock: socket.socket) -> bytes | None:

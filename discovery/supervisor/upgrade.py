@@ -28,10 +28,10 @@ from typing import Final
 
 import msgspec
 
-from discovery.errors import ConfigError
+from discovery.base.errors import ConfigError
+from discovery.base.system import standby
 from discovery.supervisor.child import Child
 from discovery.supervisor.successor import Successor, read_message
-from discovery.system import standby
 
 logger: Final = logging.getLogger("discovery.supervisor")
 
@@ -44,8 +44,8 @@ NODE_STOP_TIMEOUT_S: Final = 25.0  # for the node process to transfer leadership
 WORKER_STOP_TIMEOUT_S: Final = 5.0
 STOP_SIGNAL: Final = signal.SIGTERM
 MODULES: Final = (  # the children, and what they import only if they need it
-    "discovery.node.main", "discovery.edge.main", "discovery.dns.worker", "discovery.dns.forward.handler",
-    "discovery.dns.primary.handler", "discovery.dns.primary.notify", "h2.connection",
+    "discovery.daemon.node.main", "discovery.daemon.edge.main", "discovery.dns.worker", "discovery.dns.forward.handler",
+    "discovery.integrations.dns_primary.handler", "discovery.integrations.dns_primary.notify", "h2.connection",
 )  # fmt: skip
 
 
@@ -148,7 +148,7 @@ def is_preflight(env: Mapping[str, str] = os.environ) -> bool:
 def check_xds_packages() -> None:
     """Import the xDS server, which the children load only if it is enabled. Raises ConfigError."""
     try:
-        importlib.import_module("discovery.api.envoy.xds.server")
+        importlib.import_module("discovery.integrations.envoy.xds.server")
     except Exception as error:  # a protobuf version that does not fit raises other types than ImportError
         raise ConfigError(f"cannot load the xDS server ({error}); install the package protobuf") from error
 

@@ -16,9 +16,9 @@ from typing import Any, Final
 
 import msgspec
 
-from discovery.errors import NotFound, RegistryError, Unavailable
+from discovery.base.errors import NotFound, RegistryError, Unavailable
+from discovery.base.system import atomic_file
 from discovery.supervisor.child import Child
-from discovery.system import atomic_file
 
 logger: Final = logging.getLogger("discovery.supervisor")
 

@@ -1,8 +1,8 @@
 """Kill hung children, and keep the service manager's watchdog from firing while all children are responsive.
 
-A node process or DNS worker whose loop has not run for :data:`~discovery.limits.CHILD_SILENT_S_MAX` seconds is killed
-and then restarted, with or without a service manager. A lost quorum, a full disk or a long log replay does not count as
-a hang: the loops are still running, or have not started yet.
+A node process or DNS worker whose loop has not run for :data:`~discovery.base.limits.CHILD_SILENT_S_MAX` seconds is
+killed and then restarted, with or without a service manager. A lost quorum, a full disk or a long log replay does not
+count as a hang: the loops are still running, or have not started yet.
 
 The loops write a timestamp to shared memory. With pings, a worker's reply would depend on the node process. The service
 manager's watchdog is fed only after a check that finds no silent child, so it also covers the supervisor itself.
@@ -15,9 +15,9 @@ import signal
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from discovery import limits
+from discovery.base import limits
+from discovery.base.system.sd_notify import Notifier
 from discovery.supervisor.child import Child
-from discovery.system.sd_notify import Notifier
 
 logger: Final = logging.getLogger("discovery.supervisor")
 

@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from discovery import limits
+from discovery.base import limits
 from discovery.dns.forward.message import is_negative
 from discovery.dns.protocol import codes, message
 from discovery.dns.protocol.name import Labels

@@ -12,6 +12,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from discovery.base.syntax.inputs import IPV4
 from discovery.dns.forward import project_names, short_names
 from discovery.dns.protocol import codes, name
 from discovery.dns.protocol.message import HEADER_BYTES, Query
@@ -21,7 +22,6 @@ from discovery.dns.server.deferred import Send
 from discovery.dns.server.responder import Responder, WaitingQuery
 from discovery.dns.zone.instance import address_rdata
 from discovery.dns.zone.zone import Zone
-from discovery.syntax.inputs import IPV4
 
 _CONTAINER_TTL_S: Final = 1
 _NAME_AT: Final = HEADER_BYTES - 2  # relative to the end of the ID

@@ -20,7 +20,7 @@ from typing import Any, Final, Protocol
 
 import msgspec
 
-from discovery import limits
+from discovery.base import limits
 from discovery.dns.forward import message
 from discovery.dns.forward.cache import CacheKey, ForwardCache
 from discovery.dns.forward.message import MalformedResponse, UpstreamQuery, UpstreamResponse

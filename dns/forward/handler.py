@@ -20,8 +20,8 @@ from collections.abc import Callable, Container, Sequence
 from pathlib import Path
 from typing import Final
 
-from discovery import limits
-from discovery.config.upstreams import (
+from discovery.base import limits
+from discovery.base.config.upstreams import (
     InvalidTarget,
     is_cname_only,
     parse_excluding_self,
@@ -29,6 +29,10 @@ from discovery.config.upstreams import (
     resolv_conf,
     split,
 )
+from discovery.base.naming import private_names
+from discovery.base.syntax.resolv_conf import parse as parse_resolv_conf
+from discovery.base.system import file_changes, user_files
+from discovery.cluster.feed import frames
 from discovery.dns.forward import policy, short_names
 from discovery.dns.forward.cache import CacheKey, ForwardCache
 from discovery.dns.forward.container_names import ContainerNameHandler
@@ -52,10 +56,6 @@ from discovery.dns.transport.mmsg import BUFFER_COUNT
 from discovery.dns.zone import reverse
 from discovery.dns.zone.origin import Origin
 from discovery.dns.zone.zone import Zone
-from discovery.feed import frames
-from discovery.naming import private_names
-from discovery.syntax.resolv_conf import parse as parse_resolv_conf
-from discovery.system import file_changes, user_files
 
 logger: Final = logging.getLogger(__name__)
 

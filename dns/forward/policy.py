@@ -2,8 +2,9 @@
 
 A *forward zone* is a domain with its own upstreams (``ZONE=ADDRESS``). Names in the local zone are never forwarded.
 Special-use names (RFC 6761, 6762, 7686, 9462, 9476, 8375) and reverse names of private addresses (RFC 6303, 7793) need
-a forward zone, except that *site names* (:mod:`discovery.naming.private_names`) go to the private default upstreams.
-Podman's ``dns.podman`` counts as special-use, because it is in the search list even on networks that do not serve it.
+a forward zone, except that *site names* (:mod:`discovery.base.naming.private_names`) go to the private default
+upstreams. Podman's ``dns.podman`` counts as special-use, because it is in the search list even on networks that do not
+serve it.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from discovery.base.naming import private_names
 from discovery.dns.lookup.answer import is_in_zone
 from discovery.dns.protocol import codes, name
 from discovery.dns.protocol.name import Labels
@@ -22,7 +24,6 @@ from discovery.dns.server.site_clients import ClientList
 from discovery.dns.zone import reverse
 from discovery.dns.zone.instance import address_rdata
 from discovery.dns.zone.origin import Origin, key_of
-from discovery.naming import private_names
 
 LOCALHOST: Final = (b"localhost",)
 LOCALHOST_TTL_S: Final = 86400

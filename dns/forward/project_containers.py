@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from discovery.base.model import REPLICATED, Instance
+from discovery.base.traffic import projects, selection
+from discovery.base.traffic.container_names import ContainerNames
+from discovery.base.traffic.hosts import Balancer, Host, seen_from
+from discovery.base.traffic.selection import Position
 from discovery.dns.zone.service import ServiceRoster, is_published
 from discovery.dns.zone.zone import Zone
-from discovery.model import REPLICATED, Instance
-from discovery.traffic import projects, selection
-from discovery.traffic.container_names import ContainerNames
-from discovery.traffic.hosts import Balancer, Host, seen_from
-from discovery.traffic.selection import Position
 
 
 class Named(NamedTuple):

@@ -12,15 +12,15 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
+from discovery.base.traffic import reach
+from discovery.base.traffic.container_names import NO_PROJECT, UNKNOWN_PROJECT, ContainerNames
+from discovery.base.traffic.hosts import FROM_HOST, Host, Hosts
+from discovery.base.traffic.projects import CallerGroup
 from discovery.dns.forward import policy, short_names
 from discovery.dns.forward.project_containers import ProjectContainers
 from discovery.dns.protocol import codes
 from discovery.dns.protocol.name import Labels
 from discovery.dns.zone.zone import Zone
-from discovery.traffic import reach
-from discovery.traffic.container_names import NO_PROJECT, UNKNOWN_PROJECT, ContainerNames
-from discovery.traffic.hosts import FROM_HOST, Host, Hosts
-from discovery.traffic.projects import CallerGroup
 
 WAIT_S_MAX: Final = 3.0  # Docker's resolver gives up after 4 s
 WAIT_AGAIN_S: Final = 60.0

@@ -14,14 +14,14 @@ from __future__ import annotations
 
 from typing import Final
 
+from discovery.base.naming import environments
+from discovery.base.naming.private_names import SHORT_NAMES_DOMAIN
+from discovery.base.traffic import reach
+from discovery.base.traffic.hosts import FROM_HOST, Hosts
 from discovery.dns.forward import policy
 from discovery.dns.protocol import codes, name
 from discovery.dns.protocol.name import Labels
 from discovery.dns.zone.zone import Zone
-from discovery.naming import environments
-from discovery.naming.private_names import SHORT_NAMES_DOMAIN
-from discovery.traffic import reach
-from discovery.traffic.hosts import FROM_HOST, Hosts
 
 DELEGATION_TYPES: Final = frozenset({codes.NS, codes.SOA, 43, 48})  # 43 is DS, and 48 DNSKEY (RFC 4034)
 """These are not completed. A service named ``app`` must not hide that domain from a resolver in a container."""

@@ -12,7 +12,7 @@ import socket
 from collections.abc import Callable
 from typing import Final
 
-from discovery import limits
+from discovery.base import limits
 from discovery.dns.forward.forwarder import Attempt, Forwarder
 from discovery.dns.forward.upstreams import Random, Upstream
 from discovery.dns.transport.loop import READ, WRITE, Loop

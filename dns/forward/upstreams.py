@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from discovery.retry.backoff import retry_delay_s
-from discovery.syntax import inputs
+from discovery.base.retry.backoff import retry_delay_s
+from discovery.base.syntax import inputs
 
 FAILURES_MAX: Final = 3
 BACKOFF_S_MIN: Final = 1.0

@@ -19,8 +19,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery import limits
-from discovery.dns.lookup import clusterset, cname_chain, consul, dnssd, failover, free_names, selected, svcb
+from discovery.base import limits
+from discovery.dns.lookup import clusterset, cname_chain, dnssd, failover, free_names, selected, svcb
 from discovery.dns.lookup.records import (
     NODATA,
     NXDOMAIN,
@@ -51,6 +51,7 @@ from discovery.dns.zone.mirrors import SiteRoster, may_fail_over
 from discovery.dns.zone.origin import NEGATIVE_TTL_S, Origin
 from discovery.dns.zone.service import DNSSD_PROTOCOLS, VIRTUAL_PRIORITY, VIRTUAL_WEIGHT, ServiceRoster
 from discovery.dns.zone.service_addresses import NO_OFFER
+from discovery.integrations.consul import names as consul
 
 _WITHOUT_RECORDS: Final = frozenset(
     {

@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
+from discovery.base.model import host_name
 from discovery.dns.lookup.records import (
     NODATA,
     NXDOMAIN,
@@ -33,7 +34,6 @@ from discovery.dns.zone.priority import PriorityRoundRobin
 from discovery.dns.zone.rotation import stride
 from discovery.dns.zone.service import ServiceRoster
 from discovery.dns.zone.tag_index import Criteria
-from discovery.model import host_name
 
 SPEC_VERSION: Final = b"1.0.0"
 _HAS_RECORD: Final[Mapping[int, InstanceFilter]] = {

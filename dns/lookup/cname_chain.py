@@ -11,7 +11,10 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from discovery import limits
+from discovery.base import limits
+from discovery.base.model import Instance
+from discovery.base.naming import sites
+from discovery.cluster.feed import catalog_keys
 from discovery.dns.lookup.records import LookupResult, address_records
 from discovery.dns.protocol import name
 from discovery.dns.protocol.name import Labels
@@ -19,9 +22,6 @@ from discovery.dns.zone.catalog import CONSUL_NODES, Catalog
 from discovery.dns.zone.instance import Addresses, HostGroup, PublishedInstance
 from discovery.dns.zone.origin import Origin
 from discovery.dns.zone.service import ServiceRoster
-from discovery.feed import consul_keys
-from discovery.model import Instance
-from discovery.naming import sites
 
 _STEPS_MAX: Final = 4 * limits.CNAME_CHAIN_MAX  # more links than resolvers follow
 
@@ -95,7 +95,7 @@ def node_of(catalog: Catalog, spec: Instance) -> PublishedInstance | None:
     if sites.is_mirror(spec.namespace):
         return None
     if spec.mirror is not None:
-        return PublishedInstance(consul_keys.mirrored_node(spec.mirror)) if spec.mirror.node_address else None
+        return PublishedInstance(catalog_keys.mirrored_node(spec.mirror)) if spec.mirror.node_address else None
     return named(catalog.find(*CONSUL_NODES), (spec.node or spec.host).lower().encode())
 
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from discovery.base.traffic import selection
 from discovery.dns.lookup.records import NODATA, NXDOMAIN, LookupResult
 from discovery.dns.zone.catalog import Catalog
 from discovery.dns.zone.service import ServiceRoster
-from discovery.traffic import selection
 
 
 def find(catalog: Catalog, local: ServiceRoster, lookup: Callable[[ServiceRoster], LookupResult]) -> LookupResult:

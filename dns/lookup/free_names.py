@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 
+from discovery.base.naming.static_records import RecordSet
+from discovery.base.naming.zones import RESERVED_LABELS, ancestors, forward_zones, is_within
 from discovery.dns.lookup.records import NXDOMAIN, LookupResult
 from discovery.dns.protocol import codes
 from discovery.dns.protocol.name import Kind, Labels, ParsedName, to_wire
@@ -18,8 +20,6 @@ from discovery.dns.zone.aliases import ServiceKey
 from discovery.dns.zone.catalog import Catalog
 from discovery.dns.zone.instance import rdata
 from discovery.dns.zone.origin import NEGATIVE_TTL_S, Origin, key_of
-from discovery.naming.static_records import RecordSet
-from discovery.naming.zones import RESERVED_LABELS, ancestors, forward_zones, is_within
 
 _PROTOCOLS: Final = frozenset({b"_tcp", b"_udp", b"_sctp"})
 _RESERVED: Final = frozenset(label.encode() for label in RESERVED_LABELS)

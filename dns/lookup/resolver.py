@@ -17,7 +17,25 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
-from discovery import limits
+from discovery.base import limits
+from discovery.base.errors import FieldError, InvalidInput
+from discovery.base.model import (
+    DEFAULTS_SERVICE,
+    Instance,
+    InstanceRecord,
+    Mirror,
+    Service,
+    host_name,
+)
+from discovery.base.naming import sites, static_records
+from discovery.base.naming.static_records import StaticRecords
+from discovery.base.naming.zones import AliasIndex, is_within
+from discovery.base.reserved_keys import service_addresses, sync_keys
+from discovery.base.traffic import marks
+from discovery.base.traffic.hosts import AddressState, Balancer, Hosts
+from discovery.base.traffic.networks import Networks
+from discovery.base.traffic.reach import CLUSTER_ADDRESS
+from discovery.cluster.feed import catalog_keys
 from discovery.dns.lookup import free_names
 from discovery.dns.lookup.answer import resolve
 from discovery.dns.protocol import codes, presentation
@@ -34,27 +52,9 @@ from discovery.dns.zone.reverse import Prefix, PtrNames
 from discovery.dns.zone.service import ServiceRoster, ServiceType, is_published
 from discovery.dns.zone.service_addresses import NO_OFFER, Offer, Offers, is_offered
 from discovery.dns.zone.settings import DnsSettings
-from discovery.errors import FieldError, InvalidInput
-from discovery.feed import consul_keys
-from discovery.model import (
-    DEFAULTS_SERVICE,
-    Instance,
-    InstanceRecord,
-    Mirror,
-    Service,
-    host_name,
-)
-from discovery.naming import sites, static_records
-from discovery.naming.static_records import StaticRecords
-from discovery.naming.zones import AliasIndex, is_within
-from discovery.reserved_keys import service_addresses, sync_keys
-from discovery.traffic import marks
-from discovery.traffic.hosts import AddressState, Balancer, Hosts
-from discovery.traffic.networks import Networks
-from discovery.traffic.reach import CLUSTER_ADDRESS
 
 if TYPE_CHECKING:  # a DNS worker must not load the store
-    from discovery.store import Store
+    from discovery.cluster.store import Store
 
 _UNSUPPORTED_TYPES: Final = frozenset({codes.OPT, codes.TSIG, codes.IXFR, codes.AXFR})
 
@@ -143,7 +143,7 @@ def _is_published(source: Store, spec: Instance) -> bool:
 
 
 def _has_site_sync_or_failover(source: Store) -> bool:
-    return any(consul_keys.marks_site(key) for key, _ in source.keys(sync_keys.SITE_ROOT)) or any(
+    return any(catalog_keys.marks_site(key) for key, _ in source.keys(sync_keys.SITE_ROOT)) or any(
         record.spec.policy is not None and record.spec.policy.failover for record in source.all_services()
     )
 
@@ -330,9 +330,9 @@ class StoreCatalog:
 
     def _build_roster(self, namespace: str, service: str) -> ServiceRoster:
         roster = self._configured_roster(namespace, service)
-        for prefix, location in consul_keys.DNS_LOCATIONS.items():
+        for prefix, location in catalog_keys.DNS_LOCATIONS.items():
             if location == (namespace, service):
-                specs = (consul_keys.dns_instance(key, record.value) for key, record in self._source.keys(prefix))
+                specs = (catalog_keys.dns_instance(key, record.value) for key, record in self._source.keys(prefix))
                 for spec in filter(None, specs):
                     roster.put(spec)
         instances = self._source.instances(namespace, service)

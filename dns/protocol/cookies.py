@@ -13,8 +13,8 @@ import importlib
 import struct
 from typing import Any, Final
 
-from discovery import limits
-from discovery.errors import ConfigError
+from discovery.base import limits
+from discovery.base.errors import ConfigError
 
 CLIENT_BYTES: Final = 8
 FULL_BYTES: Final = 24  # client cookie and server cookie

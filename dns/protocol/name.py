@@ -15,8 +15,8 @@ from typing import Final
 
 import msgspec
 
-from discovery import model
-from discovery.naming import name_text
+from discovery.base import model
+from discovery.base.naming import name_text
 
 Labels = tuple[bytes, ...]
 TagReadings = frozenset[frozenset[bytes]]

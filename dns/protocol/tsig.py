@@ -13,9 +13,9 @@ from typing import Final
 
 import msgspec
 
+from discovery.base.credentials.tsig_keyfile import ALGORITHMS, Key
 from discovery.dns.protocol import codes, name
 from discovery.dns.protocol.message import RR_HEADER
-from discovery.security.tsig_keyfile import ALGORITHMS, Key
 
 FUDGE_S: Final = 300  # section 10: the permitted clock skew
 BADSIG: Final = 16  # TSIG error codes (section 3)

@@ -11,7 +11,8 @@ import struct
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
-from discovery import limits
+from discovery.base import limits
+from discovery.cluster.feed import frames
 from discovery.dns.lookup.answer import is_in_zone
 from discovery.dns.protocol import codes, edns, message, name
 from discovery.dns.protocol.message import Query
@@ -23,7 +24,6 @@ from discovery.dns.server.site_clients import ClientList
 from discovery.dns.transport.mmsg import Buffers
 from discovery.dns.transport.tcp import MessageHandler
 from discovery.dns.transport.udp import Server
-from discovery.feed import frames
 
 PERSISTENT_QUERIES: Final = 5  # a stranger keeps asking once it has sent this many queries for the zones
 FORGET_AFTER_S: Final = 600.0

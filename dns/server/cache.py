@@ -24,7 +24,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from discovery import limits
+from discovery.base import limits
 from discovery.dns.protocol import codes, edns, message
 from discovery.dns.protocol.edns import Edns
 from discovery.dns.protocol.message import Query

@@ -19,7 +19,6 @@ from collections.abc import Callable, Sequence
 from itertools import accumulate
 from typing import Final, NamedTuple
 
-from discovery.dns.lookup import consul
 from discovery.dns.protocol import codes, message
 from discovery.dns.protocol.message import Query
 from discovery.dns.protocol.name import LABEL_BYTES_MAX, NAME_BYTES_MAX, NS_LABELS, TAG_LABEL, Kind, parse
@@ -33,6 +32,7 @@ from discovery.dns.zone.selector import Pool
 from discovery.dns.zone.service import ServiceRoster
 from discovery.dns.zone.service_addresses import NO_OFFER
 from discovery.dns.zone.settings import DnsSettings
+from discovery.integrations.consul import names as consul
 
 TEMPLATES_MAX: Final = 4096
 NAMESPACES_MAX: Final = 4096

@@ -2,7 +2,7 @@
 
 A connection starts with a full sync (``Begin``, ``Items``, ``End``), or with ``Resume`` if the worker's state is still
 usable. ``Changes`` frames follow. The worker acknowledges each revision, so that the node knows when a write is visible
-in DNS. :mod:`discovery.feed.frames` defines the frames.
+in DNS. :mod:`discovery.cluster.feed.frames` defines the frames.
 
 The client runs in the worker's event loop and applies frames in time slices of about a millisecond, so that a large
 change does not delay queries. If the node process dies, the worker keeps serving its last state, marks responses as
@@ -18,14 +18,14 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Generator, Iterator, Sequence
 from typing import Final
 
-from discovery import limits
+from discovery.base import limits
+from discovery.base.model import Instance, Service
+from discovery.cluster.feed import frames
 from discovery.dns.protocol import codes
 from discovery.dns.server.responder import Responder
 from discovery.dns.transport.loop import READ, WRITE, Loop
 from discovery.dns.zone.origin import Origin
 from discovery.dns.zone.zone import Zone
-from discovery.feed import frames
-from discovery.model import Instance, Service
 
 logger: Final = logging.getLogger(__name__)
 

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from operator import itemgetter
 from typing import Final
 
-from discovery import limits
+from discovery.base import limits
 from discovery.dns.protocol.cookies import Cookies
 from discovery.dns.protocol.message import Query
 from discovery.dns.protocol.sections import Response

@@ -21,7 +21,7 @@ from enum import Enum
 from itertools import repeat
 from typing import Any, Final
 
-from discovery import limits
+from discovery.base import limits
 from discovery.dns.protocol import codes, edns, message
 from discovery.dns.protocol.message import Query
 from discovery.dns.protocol.sections import Response

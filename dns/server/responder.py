@@ -27,7 +27,8 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from msgspec.structs import replace
 
-from discovery import limits
+from discovery.base import limits
+from discovery.base.traffic.hosts import Hosts
 from discovery.dns.lookup.answer import resolve, try_resolve
 from discovery.dns.lookup.selected import Planned
 from discovery.dns.protocol import codes, edns, message
@@ -45,7 +46,6 @@ from discovery.dns.zone.instance import ENTIRE_SERVICE, rdata
 from discovery.dns.zone.plan import Group
 from discovery.dns.zone.service import ServiceRoster
 from discovery.dns.zone.settings import DnsSettings
-from discovery.traffic.hosts import Hosts
 
 logger: Final = logging.getLogger(__name__)
 

@@ -10,11 +10,11 @@ import ipaddress
 from collections.abc import Sequence
 from typing import Final
 
-from discovery import limits
+from discovery.base import limits
+from discovery.base.naming.private_names import SHARED_RANGE
+from discovery.base.traffic.hosts import Hosts
+from discovery.base.traffic.networks import Networks
 from discovery.dns.zone.settings import DEFAULT_CLIENTS, FORWARD_CLIENTS
-from discovery.naming.private_names import SHARED_RANGE
-from discovery.traffic.hosts import Hosts
-from discovery.traffic.networks import Networks
 
 _PRIVATE: Final = tuple(map(ipaddress.ip_network, FORWARD_CLIENTS))
 

@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+from discovery.cluster.feed import frames
 from discovery.dns.transport.loop import Loop, NestedLoop
 from discovery.dns.transport.tcp import TcpServer
 from discovery.dns.transport.tls import Certificate, TlsTransport
 from discovery.dns.zone.settings import DnsSettings
-from discovery.feed import frames
 
 
 class EncryptedListeners:

@@ -25,7 +25,7 @@ from h2.events import (
 from h2.exceptions import H2Error
 from h2.settings import SettingCodes, Settings
 
-from discovery import limits
+from discovery.base import limits
 from discovery.dns.protocol import message
 from discovery.dns.transport.doh import HttpResponse
 

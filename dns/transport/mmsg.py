@@ -22,7 +22,7 @@ import sys
 from collections.abc import Iterator
 from typing import Any, Final
 
-from discovery import limits
+from discovery.base import limits
 
 BUFFER_COUNT: Final = 64  # larger batches are no faster and would delay registry changes
 BUFFER_BYTES: Final = limits.DNS_UDP_BYTES_MAX

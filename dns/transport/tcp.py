@@ -16,7 +16,7 @@ import socket
 from collections.abc import Callable, Iterator
 from typing import Final, Protocol
 
-from discovery import limits
+from discovery.base import limits
 from discovery.dns.transport.loop import EXCLUSIVE, READ, WRITE, Loop
 
 logger: Final = logging.getLogger(__name__)

@@ -12,13 +12,13 @@ import socket
 import ssl
 from typing import Final
 
-from discovery import limits
+from discovery.base import limits
+from discovery.base.credentials.server_tls import InvalidCertificate, TlsFiles, load_https
+from discovery.base.system import file_changes
 from discovery.dns.protocol import padding
 from discovery.dns.protocol.message import HEADER_BYTES, find_opt
 from discovery.dns.transport.loop import NestedLoop
 from discovery.dns.transport.tcp import Connection, TcpServer
-from discovery.security.server_tls import InvalidCertificate, TlsFiles, load_https
-from discovery.system import file_changes
 
 logger: Final = logging.getLogger(__name__)
 

@@ -9,11 +9,11 @@ import struct
 import time
 from typing import Any, Final, Protocol
 
-from discovery import limits
+from discovery.base import limits
+from discovery.base.system import socket_keeper
 from discovery.dns.transport import mmsg
 from discovery.dns.transport.loop import READ, Loop
 from discovery.dns.transport.mmsg import Buffers
-from discovery.system import socket_keeper
 
 logger: Final = logging.getLogger(__name__)
 

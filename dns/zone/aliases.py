@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Container, Iterable
 from typing import Final, Protocol
 
-from discovery.mappings import add_counts
-from discovery.naming import name_text
-from discovery.naming.zones import AliasIndex, Zones, ancestors, is_within
+from discovery.base.mappings import add_counts
+from discovery.base.naming import name_text
+from discovery.base.naming.zones import AliasIndex, Zones, ancestors, is_within
 
 ServiceKey = tuple[str, str]
 
 
 class Aliases(Protocol):
-    """The aliases that lookups read. Names are text, as in :mod:`discovery.naming.zones`."""
+    """The aliases that lookups read. Names are text, as in :mod:`discovery.base.naming.zones`."""
 
     @property
     def top_labels(self) -> Container[bytes]:

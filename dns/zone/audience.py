@@ -7,13 +7,13 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from discovery.base.model import Instance
+from discovery.base.traffic.container_names import Environment
+from discovery.base.traffic.hosts import Balancer, Hosts, seen_from
+from discovery.base.traffic.reach import Viewpoint
+from discovery.base.traffic.selection import Position
 from discovery.dns.protocol import name
 from discovery.dns.zone.undelivered import Undelivered
-from discovery.model import Instance
-from discovery.traffic.container_names import Environment
-from discovery.traffic.hosts import Balancer, Hosts, seen_from
-from discovery.traffic.reach import Viewpoint
-from discovery.traffic.selection import Position
 
 
 class Audience(NamedTuple):
@@ -38,7 +38,7 @@ class Audience(NamedTuple):
     lacks_rules: bool = False
 
     def sees(self, spec: Instance) -> Instance | None:
-        """Like :func:`discovery.traffic.hosts.seen_from`. The instance keeps its name, even if an address gave it."""
+        """Like ``traffic.hosts.seen_from``. The instance keeps its name, even if an address gave it."""
         if self.hidden is not None and self.hidden.has((spec.namespace, spec.service, spec.id)):
             return self.hidden.seen_from(self.viewpoint, spec)
         seen = seen_from(self.viewpoint, spec)

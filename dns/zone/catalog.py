@@ -9,6 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, Protocol
 
+from discovery.base.model import Instance
+from discovery.base.reserved_keys import core_keys
+from discovery.cluster.feed import catalog_keys
 from discovery.dns.protocol import codes
 from discovery.dns.protocol.name import Labels
 from discovery.dns.zone.aliases import Aliases
@@ -18,9 +21,6 @@ from discovery.dns.zone.origin import Origin
 from discovery.dns.zone.reverse import Prefix, PtrNames
 from discovery.dns.zone.service import ServiceRoster, ServiceType
 from discovery.dns.zone.service_addresses import Offers
-from discovery.feed import consul_keys
-from discovery.model import Instance
-from discovery.reserved_keys import core_keys
 
 InstanceFilter = Callable[[Instance], bool]
 VERSION_TTL_S: Final = 28800
@@ -28,9 +28,9 @@ SPEC_VERSION: Final = b"1.1.0"  # Kubernetes DNS-Based Service Discovery, sectio
 ADDRESS_TYPES: Final = (codes.A, codes.AAAA)
 ADDRESS_SIZES: Final = {codes.A: 2 + 4, codes.AAAA: 2 + 16}  # RDATA with its length prefix
 HINFO_RFC8482: Final = rdata(b"\x07RFC8482\x00")
-CONSUL_NODES: Final = tuple(part.encode() for part in consul_keys.DNS_LOCATIONS[core_keys.NODES])
+CONSUL_NODES: Final = tuple(part.encode() for part in catalog_keys.DNS_LOCATIONS[core_keys.NODES])
 """The roster whose instances are the Consul nodes."""
-CONSUL_SWITCH: Final = tuple(part.encode() for part in consul_keys.DNS_LOCATIONS[core_keys.SETTINGS])
+CONSUL_SWITCH: Final = tuple(part.encode() for part in catalog_keys.DNS_LOCATIONS[core_keys.SETTINGS])
 """The roster that a node's catalog has while the cluster settings enable the Consul zone."""
 
 

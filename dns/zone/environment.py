@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
+from discovery.base.traffic.container_names import Environment
 from discovery.dns.zone.catalog import Catalog, InstanceFilter
 from discovery.dns.zone.reverse import Prefix, PtrNames
 from discovery.dns.zone.service import ServiceRoster, ServiceType
 from discovery.dns.zone.service_addresses import Offer, Offers
-from discovery.traffic.container_names import Environment
 
 
 class _EnvironmentOffers(NamedTuple):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from discovery import limits
+from discovery.base import limits
 
 PERIOD_S: Final = 300.0  # a name is remembered for one to two periods
 

@@ -14,10 +14,10 @@ from collections.abc import Iterable, Iterator
 from functools import lru_cache
 from typing import Final
 
+from discovery.base.model import Instance, Port, host_name
+from discovery.base.traffic.networks import visible_addresses
 from discovery.dns.protocol import codes, name
 from discovery.dns.zone.priority import PriorityRoundRobin
-from discovery.model import Instance, Port, host_name
-from discovery.traffic.networks import visible_addresses
 
 _SRV: Final = struct.Struct("!HHHH")
 Dependency = int | bytes

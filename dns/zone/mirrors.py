@@ -16,14 +16,14 @@ from typing import Final, Protocol
 
 from msgspec.structs import replace
 
+from discovery.base.mappings import add_counts
+from discovery.base.model import Instance, Mirror, Service
+from discovery.base.naming import sites
+from discovery.base.reserved_keys import catalog_names
 from discovery.dns.protocol.name import NAME_BYTES_MAX, SITE_LABEL
 from discovery.dns.zone.budget import IndexBudget
 from discovery.dns.zone.instance import PublishedInstance
 from discovery.dns.zone.service import ServiceRoster
-from discovery.mappings import add_counts
-from discovery.model import Instance, Mirror, Service
-from discovery.naming import sites
-from discovery.reserved_keys import consul_names
 
 _NO_ROSTERS: Final[Mapping[str, SiteRoster]] = MappingProxyType({})
 
@@ -89,7 +89,7 @@ def _node_origin(node: str, address: str, meta: tuple[tuple[str, str], ...]) -> 
 def node_label(spec: Instance) -> bytes:
     """Return the name under which an instance makes its mirrored Consul node resolve, or ``b""`` if it does not."""
     mirror = spec.mirror
-    is_named = mirror is not None and mirror.node_address and spec.namespace == consul_names.NAMESPACE
+    is_named = mirror is not None and mirror.node_address and spec.namespace == catalog_names.NAMESPACE
     return mirror.node.lower().encode() if mirror is not None and is_named else b""
 
 

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from ipaddress import ip_address
 from typing import Final
 
-from discovery import limits
+from discovery.base import limits
 from discovery.dns.zone.audience import Audience
 from discovery.dns.zone.catalog import InstanceFilter, has_failover_instances, rosters_by_site
 from discovery.dns.zone.origin import Origin

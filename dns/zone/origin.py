@@ -12,6 +12,10 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from discovery.base.naming import name_text, sites, static_records
+from discovery.base.naming.static_records import StaticRecords
+from discovery.base.naming.zones import CONSUL_ZONE, Zones, ancestors, forward_zones, is_reverse, is_within
+from discovery.base.traffic.selection import Position
 from discovery.dns.protocol import name
 from discovery.dns.protocol.name import Labels
 from discovery.dns.zone import reverse
@@ -19,10 +23,6 @@ from discovery.dns.zone.aliases import top_label
 from discovery.dns.zone.instance import Addresses, address_rdata, rdata
 from discovery.dns.zone.service import ServiceRoster
 from discovery.dns.zone.settings import DnsSettings
-from discovery.naming import name_text, sites, static_records
-from discovery.naming.static_records import StaticRecords
-from discovery.naming.zones import CONSUL_ZONE, Zones, ancestors, forward_zones, is_reverse, is_within
-from discovery.traffic.selection import Position
 
 _SOA_TIMES: Final = struct.Struct("!IIIII")
 REFRESH_S: Final = 7200

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from discovery.base.model import Instance
+from discovery.base.traffic.hosts import Hosts
+from discovery.cluster.feed.frames import InstanceKey
 from discovery.dns.zone.undelivered import Undelivered
-from discovery.feed.frames import InstanceKey
-from discovery.model import Instance
-from discovery.traffic.hosts import Hosts
 
 
 class Overrides:

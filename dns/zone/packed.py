@@ -10,6 +10,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from discovery.base.model import Instance
+from discovery.base.traffic import health
 from discovery.dns.zone import packing
 from discovery.dns.zone.budget import IndexBudget
 from discovery.dns.zone.instance import (
@@ -17,8 +19,6 @@ from discovery.dns.zone.instance import (
     PublishedInstance,
 )
 from discovery.dns.zone.instance_index import InstanceIndex
-from discovery.model import Instance
-from discovery.traffic import health
 
 PACKED_UPDATES_MAX: Final = 32  # see PackedRoster._update_indexes
 # Upper estimates of the memory of indexes, in bytes.

@@ -19,7 +19,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import astuple, replace
 
-from discovery.model import Instance
+from discovery.base.model import Instance
 
 EMPTY: Final = b""
 _encoder: Final = msgspec.json.Encoder()

@@ -17,9 +17,9 @@ from itertools import accumulate, chain, count, groupby, repeat
 from operator import and_, attrgetter
 from typing import Final, NamedTuple
 
+from discovery.base.traffic.selection import effective_weights
 from discovery.dns.zone.instance import PublishedInstance
 from discovery.dns.zone.rotation import SMALL_SET_MAX, RoundRobin, stride
-from discovery.traffic.selection import effective_weights
 
 _RANGE: Final = 2**30  # of a sequence; smaller integers are faster in CPython
 # The steps are independent of each other, so that the draws of a group and of its instances are not correlated.

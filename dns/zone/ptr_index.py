@@ -11,13 +11,13 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Container, Iterable, Iterator
 from typing import Final
 
-from discovery import limits
+from discovery.base import limits
+from discovery.base.model import Instance, Service, is_host_name
+from discovery.base.syntax.inputs import IPV4
+from discovery.base.traffic.reach import CLUSTER_ADDRESS
 from discovery.dns.protocol import name
 from discovery.dns.zone.instance import ipv6_digits
 from discovery.dns.zone.reverse import Prefix, PtrNames
-from discovery.model import Instance, Service, is_host_name
-from discovery.syntax.inputs import IPV4
-from discovery.traffic.reach import CLUSTER_ADDRESS
 
 _BUCKET_CHARS_MAX: Final = 1024
 _TTL_DIGITS: Final = 10

@@ -9,15 +9,15 @@ from sys import intern
 
 from msgspec.structs import replace
 
+from discovery.base.model import Instance
+from discovery.base.traffic import health
+from discovery.base.traffic.networks import routed_addresses, visible_addresses
 from discovery.dns.zone.instance import (
     Addresses,
     PublishedInstance,
     intern_ports,
 )
 from discovery.dns.zone.instance_index import InstanceIndex
-from discovery.model import Instance
-from discovery.traffic import health
-from discovery.traffic.networks import routed_addresses, visible_addresses
 
 
 class ResidentRoster:

@@ -1,7 +1,7 @@
 """Applies tag filters and the selection policy to the published instances of one service. No I/O.
 
 A *pool* holds the instances that match the tags of a query, divided into *cells*. The instances of a cell are
-interchangeable for every rule, so :func:`discovery.traffic.selection.decide` and the answer plan
+interchangeable for every rule, so :func:`discovery.base.traffic.selection.decide` and the answer plan
 (:mod:`discovery.dns.zone.plan`) need only the size of each cell. A change moves one instance between cells and discards
 the plans. The next query then costs time in proportion to the number of cells that can be in its answer.
 
@@ -22,6 +22,9 @@ from typing import Any, Final, Literal
 import msgspec
 from msgspec.structs import replace
 
+from discovery.base.model import Policy
+from discovery.base.traffic import selection
+from discovery.base.traffic.selection import Position, Profile
 from discovery.dns.protocol import codes
 from discovery.dns.protocol.name import Labels, TagReadings
 from discovery.dns.zone import build
@@ -29,9 +32,6 @@ from discovery.dns.zone.instance import PublishedInstance
 from discovery.dns.zone.plan import MERGED_MAX, AnswerPlan, Group, Part
 from discovery.dns.zone.rotation import RoundRobin
 from discovery.dns.zone.tag_index import CRITERIA_MAX, TagFilter, TagSets
-from discovery.model import Policy
-from discovery.traffic import selection
-from discovery.traffic.selection import Position, Profile
 
 Ports = tuple[bytes, bytes] | Literal["any", "named"] | None
 """The ports that a candidate needs: a protocol and port name, any port, any named port, or none."""

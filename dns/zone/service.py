@@ -15,6 +15,11 @@ from itertools import count, takewhile
 from types import MappingProxyType
 from typing import Final, NamedTuple, Protocol
 
+from discovery.base.model import Instance, Policy, Port, Service, host_name, is_host_name
+from discovery.base.reserved_keys.service_addresses import AddressRecord
+from discovery.base.traffic import health
+from discovery.base.traffic.networks import routed_addresses, visible_addresses
+from discovery.base.traffic.selection import Position
 from discovery.dns.protocol import codes
 from discovery.dns.zone import build, packing
 from discovery.dns.zone.audience import Audience
@@ -37,11 +42,6 @@ from discovery.dns.zone.resident import ResidentRoster
 from discovery.dns.zone.selector import Selector
 from discovery.dns.zone.settings import DnsSettings
 from discovery.dns.zone.tag_index import Criteria, InstanceGroup, TagIndex
-from discovery.model import Instance, Policy, Port, Service, host_name, is_host_name
-from discovery.reserved_keys.service_addresses import AddressRecord
-from discovery.traffic import health
-from discovery.traffic.networks import routed_addresses, visible_addresses
-from discovery.traffic.selection import Position
 
 ServiceType = tuple[bytes, bytes]
 """A DNS-SD service type: protocol and port name (RFC 6763 section 7)."""

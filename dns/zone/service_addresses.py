@@ -12,11 +12,11 @@ from typing import Final, NamedTuple, Protocol
 
 import msgspec
 
+from discovery.base.mappings import add_counts
+from discovery.base.reserved_keys.service_addresses import AddressRecord
+from discovery.base.traffic import balancing
+from discovery.base.traffic.hosts import AddressState, Balancer
 from discovery.dns.zone.service import ServiceRoster
-from discovery.mappings import add_counts
-from discovery.reserved_keys.service_addresses import AddressRecord
-from discovery.traffic import balancing
-from discovery.traffic.hosts import AddressState, Balancer
 
 WAIT_S_MAX: Final = 3.0  # Docker's resolver gives up after 4 s, and glibc after 5 s
 ELSEWHERE_WAIT_S: Final = 0.5  # the time that another host gets to install a new address

@@ -6,8 +6,8 @@ from typing import Final
 
 import msgspec
 
-from discovery import limits
-from discovery.reserved_keys import consul_names
+from discovery.base import limits
+from discovery.base.reserved_keys import catalog_names
 
 REVERSE_ZONES: Final = ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "fc00::/7")
 FORWARD_CLIENTS: Final = (
@@ -32,7 +32,7 @@ class DnsSettings(msgspec.Struct, frozen=True):
         networks: CIDR ranges by network name. Clients get the instance addresses on their own network.
         subnets_host: the host name of this host's container tracker, or empty. Its subnets are networks too.
         ns_addresses: this server's addresses, published for the zone's NS record.
-        forward: upstreams for other zones, see :mod:`discovery.config.upstreams`. Empty disables forwarding.
+        forward: upstreams for other zones, see :mod:`discovery.base.config.upstreams`. Empty disables forwarding.
         forward_clients: CIDR ranges that may use forwarding.
         filter_aaaa: whether to remove the IPv6 addresses of forwarded names.
         clients: CIDR ranges that get the zones. In all three lists, :data:`DEFAULT_CLIENTS` means the site's clients.
@@ -42,19 +42,19 @@ class DnsSettings(msgspec.Struct, frozen=True):
         only_passing: whether the services of the Consul zone leave out instances with a warning.
         datacenter: the datacenter's label in the Consul zone.
         extra_zones: the zones for aliases and static records, besides those that zone files define.
-        static_file: the snapshot of the static records (:mod:`discovery.naming.static_records`), or empty.
+        static_file: the snapshot of the static records (:mod:`discovery.base.naming.static_records`), or empty.
         tsig_keys: TSIG key files by key name. Any of these keys permits zone transfers.
         update_keys: names of the keys that permit dynamic updates.
-        notify: secondaries that get NOTIFY, see :class:`discovery.dns.primary.notify.Notifier`.
+        notify: secondaries that get NOTIFY, see :class:`discovery.integrations.dns_primary.notify.Notifier`.
         tls_cert, tls_key: the certificate and key files for DNS over TLS and HTTPS.
         node: the node ID, reported for NSID and ``id.server CH TXT``.
         locality: the agent's locality. With ``node``, it is the position of the clients.
         cookie_fd: an inherited descriptor that holds the cookie secret. If ``None``, the worker generates one.
-        keeper_fd: an inherited channel of :mod:`discovery.system.socket_keeper`, if this is the only worker.
+        keeper_fd: an inherited channel of :mod:`discovery.base.system.socket_keeper`, if this is the only worker.
         parked_fds: inherited UDP sockets that have stayed open during a restart of the daemon.
         udp_batches: whether to use ``recvmmsg`` and ``sendmmsg`` where they work.
         query_log: the maximum number of queries to log per second.
-        log_format, log_level: see :func:`discovery.system.log.setup`.
+        log_format, log_level: see :func:`discovery.base.system.log.setup`.
     """
 
     ttl: int = 5
@@ -76,7 +76,7 @@ class DnsSettings(msgspec.Struct, frozen=True):
     consul_zone: str = ""
     consul_auto: bool = False
     only_passing: bool = False
-    datacenter: str = consul_names.DATACENTER
+    datacenter: str = catalog_names.DATACENTER
     extra_zones: tuple[str, ...] = ()
     static_file: str = ""
     tsig_keys: dict[str, str] = {}

@@ -7,9 +7,9 @@ from typing import Final
 
 import msgspec
 
+from discovery.base.naming import static_records
+from discovery.base.naming.static_records import StaticRecords
 from discovery.dns.zone.settings import DnsSettings
-from discovery.naming import static_records
-from discovery.naming.static_records import StaticRecords
 
 logger: Final = logging.getLogger(__name__)
 

@@ -16,15 +16,15 @@ from functools import partial
 from itertools import chain
 from typing import Final, NamedTuple
 
+from discovery.base.mappings import add_counts
+from discovery.base.model import OWN_SERVICE
+from discovery.base.traffic import selection
+from discovery.base.traffic.selection import Position, Profile
 from discovery.dns.protocol import codes
 from discovery.dns.protocol.name import DOTTED_TAG_LABELS_MAX, NAME_BYTES_MAX, Labels, TagReadings, tag_readings
 from discovery.dns.zone import build
 from discovery.dns.zone.instance import Addresses, PublishedInstance
 from discovery.dns.zone.priority import PriorityRoundRobin
-from discovery.mappings import add_counts
-from discovery.model import OWN_SERVICE
-from discovery.traffic import selection
-from discovery.traffic.selection import Position, Profile
 
 CRITERIA_MAX: Final = 64  # sets of criteria cached per service; the least recently used is removed first
 Trait = tuple[str, str]

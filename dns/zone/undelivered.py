@@ -6,11 +6,11 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from discovery.base.model import Instance
+from discovery.base.traffic.hosts import UNDELIVERED, seen_from, with_addresses
+from discovery.base.traffic.reach import Viewpoint
+from discovery.cluster.feed.frames import InstanceKey
 from discovery.dns.protocol import name
-from discovery.feed.frames import InstanceKey
-from discovery.model import Instance
-from discovery.traffic.hosts import UNDELIVERED, seen_from, with_addresses
-from discovery.traffic.reach import Viewpoint
 
 
 class Undelivered:

@@ -9,7 +9,15 @@ from itertools import chain, groupby
 from operator import attrgetter
 from typing import Final
 
-from discovery import limits
+from discovery.base import limits
+from discovery.base.model import DEFAULTS_SERVICE, Instance, Service
+from discovery.base.naming import sites
+from discovery.base.reserved_keys import sync_keys
+from discovery.base.traffic import marks
+from discovery.base.traffic.hosts import Hosts
+from discovery.base.traffic.networks import Networks
+from discovery.cluster.feed import records
+from discovery.cluster.feed.frames import InstanceKey
 from discovery.dns.zone.aliases import AliasTable
 from discovery.dns.zone.budget import IndexBudget
 from discovery.dns.zone.catalog import InstanceFilter, has_failover_instances, rosters_by_site
@@ -22,14 +30,6 @@ from discovery.dns.zone.reverse import Prefix, PtrNames
 from discovery.dns.zone.rotation import RoundRobin
 from discovery.dns.zone.service import ServiceRoster, ServiceType, is_published, publishes_not_ready
 from discovery.dns.zone.service_addresses import AddressTable, Offers
-from discovery.feed import records
-from discovery.feed.frames import InstanceKey
-from discovery.model import DEFAULTS_SERVICE, Instance, Service
-from discovery.naming import sites
-from discovery.reserved_keys import sync_keys
-from discovery.traffic import marks
-from discovery.traffic.hosts import Hosts
-from discovery.traffic.networks import Networks
 
 _SERVICE_OF: Final = attrgetter("namespace", "service")
 _MIRROR_OF: Final = attrgetter("mirror")
@@ -136,7 +136,7 @@ class Zone:
         return chain(*[services.values() for services in self._names.values()], self._absent.values())
 
     def start_journal(self) -> None:
-        """Mark the end of the full sync. Only :class:`discovery.dns.primary.journal.JournaledZone` acts on it."""
+        """Mark the end of the full sync. Only ``dns_primary.journal.JournaledZone`` acts on it."""
 
     def load(self, specs: Iterable[Instance]) -> Iterator[None]:
         """Add distinct instances during a full sync, yielding often. It is fastest if they are grouped by service."""

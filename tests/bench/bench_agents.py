@@ -23,7 +23,7 @@ from functools import partial
 from pathlib import Path
 from statistics import median
 
-from discovery.reserved_keys.agents import TTL_MS
+from discovery.base.reserved_keys.agents import TTL_MS
 from harness.bench.agent_fleet import (
     BYSTANDERS,
     STEP_S_MAX,

@@ -25,7 +25,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
-from discovery.config.schema import Dns
+from discovery.base.config.schema import Dns
 from harness.bench import eureka_calls, steady_calls
 from harness.bench.consul_agents import CONSUL_DNS_PORT, consul_agents
 from harness.bench.consul_run import DRAIN_S, TTL_S

@@ -28,10 +28,10 @@ from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
-from discovery import limits
+from discovery.base import limits
+from discovery.cluster.feed import frames
 from discovery.dns.protocol import codes
 from discovery.dns.protocol.cookies import FULL_BYTES
-from discovery.feed import frames
 from harness.bench import dns_containers, dns_coredns, dns_policies, http_load
 from harness.bench.cpu import pss_mib
 from harness.bench.dns_containers import Exchange, check_responses, with_cookies

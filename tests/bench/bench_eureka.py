@@ -20,7 +20,7 @@ from pathlib import Path
 
 import aiohttp
 
-from discovery.api.eureka.listing import DELTA_S
+from discovery.integrations.eureka.listing import DELTA_S
 from harness.bench.cpu import node_cpu_s
 from harness.bench.report import Range, Report
 from harness.bench.runner import parse_options, reporting

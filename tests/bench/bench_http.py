@@ -25,7 +25,7 @@ from typing import NamedTuple
 
 import uvloop
 
-from discovery import limits
+from discovery.base import limits
 from harness.bench import go_client
 from harness.bench.dns_load import on_cpu_s, quantile
 from harness.bench.etcd_cluster import EtcdCluster, running_etcd

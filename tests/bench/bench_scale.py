@@ -29,7 +29,7 @@ import aiohttp
 import dnslib
 import uvloop
 
-from discovery.drill.workload import session
+from discovery.cli.drill.workload import session
 from harness.bench.cpu import node_pss_mib
 from harness.bench.dataset import PER_SERVICE, address_of, populate, service_of
 from harness.bench.dns_load import on_cpu_s, quantile

@@ -21,7 +21,7 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from discovery import limits
+from discovery.base import limits
 from discovery.client.http import Client
 from discovery.client.watch import Watch
 from discovery.client.watch_cursor import Batch

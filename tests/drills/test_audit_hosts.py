@@ -8,7 +8,7 @@ import shlex
 
 import pytest
 
-from discovery import limits
+from discovery.base import limits
 from harness.cluster.clocks import ClockOffset, build
 from harness.cluster.setup_hosts import join_commands, machines
 from harness.waiting import eventually

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from discovery.command import Meta, Put, Register, StartHistory, encode
-from discovery.model import Instance
-from discovery.store import Store
-from discovery.store.snapshot import backup
+from discovery.base.command import Meta, Put, Register, StartHistory, encode
+from discovery.base.model import Instance
+from discovery.cluster.store import Store
+from discovery.cluster.store.snapshot import backup
 from harness.cluster.nodes import Cluster, Node
 from harness.cluster.site import probing
 from harness.waiting import eventually

@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
-from discovery import limits
-from discovery.checks import runner
+from discovery.base import limits
+from discovery.host.checks import runner
 from harness.cluster.edges import running_edge
 from harness.cluster.nodes import Cluster, Node, running_cluster
 from harness.cluster.processes import ahead_of_other_tests

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.access import trust
+from discovery.base.access import trust
 from discovery.client import known_cluster
 from harness.cluster.setup_hosts import Machine, join_commands, machines
 from harness.waiting import eventually

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from discovery.reserved_keys import consul_names
+from discovery.base.reserved_keys import catalog_names
 from harness.cluster.certificates import Authority
 from harness.cluster.nodes import Node, free_port, running_cluster
 from harness.cluster.requirements import require_tool
@@ -111,7 +111,7 @@ def test_catalog_is_mirrored_with_node_id_and_health(pair: Pair) -> None:
     pair.register("host-b", "My_Shop", "bad", Address="not an address")
     pair.register("host-b", "My_Shop", "untagged", Tags=[])
     pair.register("host-b", "My_Shop", "proxy", Kind="connect-proxy", Proxy={"DestinationServiceName": "x"})
-    label = consul_names.label("My_Shop")
+    label = catalog_names.label("My_Shop")
     with pair.sync():
         assert list(wait(lambda: pair.mirrored(label), "the instance")) == ["shop/1"]
         (entry,) = pair.node.request("GET", "/v1/health/service/My_Shop").json()
@@ -143,7 +143,7 @@ def test_killed_sync_resumes_in_both_directions(pair: Pair) -> None:
     for id in ("kept", "gone"):
         pair.register("host-c", "My.Cart", id)
         pair.register_own("My.Cart", f"own-{id}")
-    label = consul_names.label("My.Cart")
+    label = catalog_names.label("My.Cart")
     with pair.sync("--direction", "both"):
         wait(lambda: len(pair.mirrored(label)) == len(pair.copies("My.Cart")) == 2, "both copies")
     before = pair.mirrored(label)["kept"]["revision"], pair.copies("My.Cart")["own-kept"]
@@ -191,7 +191,7 @@ def test_once_dry_run_and_remove_leave_the_entries_of_others(pair: Pair) -> None
     own, options = f"n1-discovery-{pair.name}", ("--direction", "both", "--service", "mail")
     planned = pair.once(*options, "--dry-run")
     assert f"consul-register {own}/mail-1" in planned
-    assert consul_names.mirror_id("host-d", "theirs") in planned
+    assert catalog_names.mirror_id("host-d", "theirs") in planned
     assert (pair.own_nodes(), pair.mirrored("mail")) == ([], {})
     pair.once(*options, "--once")
     assert (list(pair.copies("mail")), list(pair.mirrored("mail"))) == (["mail-1"], ["theirs"])

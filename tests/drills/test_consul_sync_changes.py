@@ -10,12 +10,12 @@ from typing import Any
 
 import pytest
 
-from discovery.sync.consul import adapter, client, convert, objects
-from discovery.sync.consul.adapter import ConsulAdapter
-from discovery.sync.consul.client import ConsulClient, Response
-from discovery.sync.consul.convert import Selection
-from discovery.sync.engine.adapter import Record
-from discovery.sync.engine.model import SourceUnavailable
+from discovery.integrations.syncs.consul import adapter, client, convert, objects
+from discovery.integrations.syncs.consul.adapter import ConsulAdapter
+from discovery.integrations.syncs.consul.client import ConsulClient, Response
+from discovery.integrations.syncs.consul.convert import Selection
+from discovery.integrations.syncs.engine.adapter import Record
+from discovery.integrations.syncs.engine.model import SourceUnavailable
 from harness.consul.server import MANAGEMENT_TOKEN, Consul, running_consul
 from harness.consul.sync import fill_catalog
 from harness.waiting import eventually

@@ -10,7 +10,7 @@ import textwrap
 
 import pytest
 
-from discovery import limits
+from discovery.base import limits
 from harness.cluster.container_site import TIMEOUT_S, Site, lookup, open_firewall
 from harness.cluster.debian_hosts import (
     DOCKER_28,

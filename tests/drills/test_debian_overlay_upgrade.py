@@ -11,7 +11,7 @@ import shutil
 
 import pytest
 
-from discovery.feature_levels import LEVEL
+from discovery.base.feature_levels import LEVEL
 from harness.cluster.container_site import TIMEOUT_S
 from harness.cluster.debian_hosts import DOCKER_28, ENGINES, PODMAN, code_blocks
 from harness.cluster.dns_query import query_dns

@@ -9,7 +9,7 @@ from collections import Counter
 
 import pytest
 
-from discovery import limits
+from discovery.base import limits
 from harness.cluster.container_site import LEASE_TTL_S, TIMEOUT_S
 from harness.containers import callers
 from harness.containers.callers import EVENTS, PROBE, WITH_ADDRESS, WITHOUT_ADDRESS, Callers, failed_calls, now_ms

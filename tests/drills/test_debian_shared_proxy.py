@@ -17,8 +17,8 @@ import tarfile
 import pytest
 import yaml
 
-from discovery.feature_levels import LEVEL
-from discovery.feed.edge_frames import LEVEL_HEADER
+from discovery.base.feature_levels import LEVEL
+from discovery.cluster.feed.edge_frames import LEVEL_HEADER
 from harness.cluster.container_site import TIMEOUT_S
 from harness.cluster.debian_hosts import BUSYBOX, DOCKER_28, code_blocks
 from harness.cluster.requirements import require_client, require_tool

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery import feature_levels
+from discovery.base import feature_levels
 from harness.cluster.container_site import TIMEOUT_S, Site, no_container_lost
 from harness.cluster.debian_hosts import ENGINES, PODMAN, Host, code_blocks, debian_hosts
 from harness.cluster.releases import PREVIOUS

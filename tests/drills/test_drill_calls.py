@@ -7,7 +7,7 @@ import tomllib
 
 import pytest
 
-from discovery.drill.expiry_workload import CALLED_PREFIX
+from discovery.cli.drill.expiry_workload import CALLED_PREFIX
 from harness.cluster import stand_ins
 from harness.cluster.engine_hosts import docker_on, hosts_with_engines
 from harness.cluster.hosts import in_namespace

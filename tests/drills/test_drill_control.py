@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.drill.local_injector import ProcessTable
+from discovery.cli.drill.local_injector import ProcessTable
 from harness.checkers.guarantees import drill_leftovers
 from harness.cluster.light_drill import LIGHT
 from harness.cluster.procfile_cluster import ProcfileCluster

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from discovery.drill.context import SHORT
-from discovery.drill.plan import FaultPlan
-from discovery.drill.report.model import Result
-from discovery.drill.runner import DrillOptions, run_drill
+from discovery.cli.drill.context import SHORT
+from discovery.cli.drill.plan import FaultPlan
+from discovery.cli.drill.report.model import Result
+from discovery.cli.drill.runner import DrillOptions, run_drill
 from harness.cluster.light_drill import WIDE_LIMITS
 from harness.cluster.nodes import Node, running_cluster
 from harness.waiting import eventually

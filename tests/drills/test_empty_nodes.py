@@ -12,7 +12,7 @@ from discovery.cli.setup.chart.members import Pod, ask_to_join, differences, is_
 from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.layout import Layout
 from discovery.client.http import Client
-from discovery.node import bootstrap
+from discovery.daemon.node import bootstrap
 from harness.cluster.cli import run_cli
 from harness.cluster.nodes import Cluster, Node
 from harness.cluster.recovery import assert_filled, discovery, fill, members, recover, view, wait_for_status, wipe

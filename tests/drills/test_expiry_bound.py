@@ -17,7 +17,7 @@ from datetime import datetime
 import aiohttp
 import pytest
 
-from discovery.drill.dns_client import DnsClient, dns_client
+from discovery.cli.drill.dns_client import DnsClient, dns_client
 from harness.checkers.guarantees import HTTP_TIMEOUT
 from harness.checkers.measures import distribution
 from harness.cluster.nodes import Cluster, Node

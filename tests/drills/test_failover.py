@@ -11,7 +11,7 @@ from collections.abc import Callable
 import aiohttp
 import pytest
 
-from discovery.drill.workload import DnsProbe, Instances, Writers, running, session
+from discovery.cli.drill.workload import DnsProbe, Instances, Writers, running, session
 from harness.checkers.guarantees import BUSY_TTL_S, HTTP_TIMEOUT, TTL_S, missing_writes, register_all
 from harness.checkers.measures import (
     acknowledged_since,

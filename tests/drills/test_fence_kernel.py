@@ -4,8 +4,8 @@ import socket
 
 import pytest
 
-from discovery.network.kernel import control, nftables
-from discovery.network.model.fence import Fence, Refusal
+from discovery.containers.network.kernel import control, nftables
+from discovery.containers.network.model.fence import Fence, Refusal
 from harness.containers.bridges import DROPPED, REFUSED, SILENCE_S
 from harness.containers.overlay_site import overlay_site
 

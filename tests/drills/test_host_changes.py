@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.access import join_token
+from discovery.base.access import join_token
 from discovery.security import ca
 from harness.cluster.dns_query import query_dns
 from harness.cluster.hosts import DNS_PORT, NETWORK, in_namespace

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from discovery.reserved_keys.agents import HEARTBEAT_S
+from discovery.base.reserved_keys.agents import HEARTBEAT_S
 from harness.cluster.dns_query import query_dns
 from harness.cluster.hosts import DNS_PORT, NETWORK, in_namespace, run
 from harness.cluster.releases import PREVIOUS, source_of

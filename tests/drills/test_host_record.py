@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery import limits
+from discovery.base import limits
 from harness.cluster.edges import Edge, running_edge
 from harness.cluster.link import Link
 from harness.cluster.nodes import HOST, Node, bearer, free_port, running_cluster, running_node

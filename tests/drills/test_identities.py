@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.access import trust
+from discovery.base.access import trust
 from discovery.security import ca
 from harness.cluster.processes import children
 from harness.cluster.setup_hosts import join_commands, machines

@@ -6,7 +6,7 @@ import shutil
 import tempfile
 from pathlib import Path
 
-from discovery.raft.recovery import open_survivor
+from discovery.cluster.raft.recovery import open_survivor
 from harness.cluster.nodes import Cluster, Node
 from harness.waiting import eventually
 

@@ -13,7 +13,7 @@ import aiohttp
 import dnslib
 import pytest
 
-from discovery.drill.expiry_workload import ExpiringGroup
+from discovery.cli.drill.expiry_workload import ExpiringGroup
 from harness.bench.cpu import CpuUsage
 from harness.checkers.guarantees import HTTP_TIMEOUT
 from harness.checkers.measures import distribution

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from discovery.drill.workload import Writers, running, session
+from discovery.cli.drill.workload import Writers, running, session
 from harness.checkers.guarantees import missing_writes
 from harness.checkers.measures import acknowledged_since, longest_write_gap
 from harness.cluster import recovery

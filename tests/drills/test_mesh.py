@@ -16,7 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from discovery.access.mesh import identity
+from discovery.base.access.mesh import identity
 from discovery.security import ca
 from discovery.security.identity import Issuer, sign
 from harness.cluster.mesh import APP, APP_PORTS, connect, descendants, get, inside, mesh_cluster

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.access.mesh import FOLDER_VARIABLE
+from discovery.base.access.mesh import FOLDER_VARIABLE
 from harness.cluster.grpc_clients import LANGUAGES, UNAVAILABLE, Client, running_client, serve
 from harness.cluster.mesh import TIMEOUT_S, Mesh, Run, get, inside, mesh_cluster
 from harness.consul.daemons import start_edge

@@ -10,7 +10,7 @@ from collections import Counter
 
 import pytest
 
-from discovery.access import trust
+from discovery.base.access import trust
 from discovery.security import ca
 from harness.cluster.mesh import TIMEOUT_S, connect, get, mesh_cluster
 from harness.cluster.mesh_calls import echoes, greeting, is_closed, open_echo, steady_calls

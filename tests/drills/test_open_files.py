@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.system.process import raise_file_limit
+from discovery.base.system.process import raise_file_limit
 from harness.cluster.cli import run_cli
 from harness.cluster.installations import Host
 from harness.cluster.nodes import HOST, bearer, free_port, request

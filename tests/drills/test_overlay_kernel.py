@@ -10,11 +10,11 @@ from ipaddress import IPv4Network
 import pytest
 from msgspec.structs import replace
 
-from discovery.network.kernel import changes, conntrack, control, links, probes, rules
-from discovery.network.model.host import Route
-from discovery.network.model.plan import PORT, VNI, gateway, mac
-from discovery.network.model.targets import Attachment
-from discovery.system.tasks import wait_for_event
+from discovery.base.system.tasks import wait_for_event
+from discovery.containers.network.kernel import changes, conntrack, control, links, probes, rules
+from discovery.containers.network.model.host import Route
+from discovery.containers.network.model.plan import PORT, VNI, gateway, mac
+from discovery.containers.network.model.targets import Attachment
 from harness.containers.bridges import DROPPED, REFUSED, SILENCE_S, TIMEOUT_S, exchange
 from harness.containers.glibc_caller import call_by_name
 from harness.containers.overlay_site import RANGE, WEB, overlay_site, target

@@ -173,7 +173,7 @@ def test_archive_describes_its_commands_and_routes_as_the_source_does(tmp_path: 
     subprocess.run(["tar", "-xzf", archive, "--strip-components=1", "-C", tmp_path], check=True)
     program = tmp_path / "bin/discovery"
     [python] = tmp_path.glob("versions/*/bin/python")
-    inspection = "from discovery.validation.address_rules import canonical_address as f"
+    inspection = "from discovery.base.validation.address_rules import canonical_address as f"
     inspection += "; print(f.__doc__, f.__annotations__)"
 
     def descriptions() -> tuple[bytes, bytes]:
@@ -407,7 +407,7 @@ class TestInstalledPackage:
             "[importlib.import_module(name) for name in names if not re.search('adapters.for_|__main__', name)]"
         )
         log = host.output("/opt/discovery/versions/*/bin/python -v - 2>&1", script)
-        assert "discovery.sync.zookeeper.adapter" in log
+        assert "discovery.integrations.syncs.zookeeper.adapter" in log
         assert re.findall(r"code object from '?(\S+\.py)'?$", log, re.M) == []
 
     def test_cni_plugin_runs_through_a_link(self, host: Host) -> None:

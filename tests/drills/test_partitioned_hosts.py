@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from discovery.reserved_keys.agents import HEARTBEAT_S, liveness_key
+from discovery.base.reserved_keys.agents import HEARTBEAT_S, liveness_key
 from harness.cluster.requirements import require_client
 from harness.cluster.setup_hosts import join_commands, machines
 from harness.consul.deployment import deployment

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.drill.workload import Writers, running, session
+from discovery.cli.drill.workload import Writers, running, session
 from harness.checkers.guarantees import missing_writes
 from harness.cluster.disks import make_ext4_image, mounted, ram_disk
 from harness.cluster.nodes import running_cluster

@@ -9,14 +9,14 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from msgspec.structs import replace
 
+from discovery.base.traffic import projects
+from discovery.base.traffic.balancing import ANY_PORT
+from discovery.base.traffic.projects import CallerGroup, GroupAddress, Opening, PrivateContainer
 from discovery.containers.model.overlay_files import Backend, BalancedService, Services
-from discovery.network.model.access import plan_access
-from discovery.network.model.calls import Call
-from discovery.network.model.services import Planner
-from discovery.network.model.targets import Attachment, Caller
-from discovery.traffic import projects
-from discovery.traffic.balancing import ANY_PORT
-from discovery.traffic.projects import CallerGroup, GroupAddress, Opening, PrivateContainer
+from discovery.containers.network.model.access import plan_access
+from discovery.containers.network.model.calls import Call
+from discovery.containers.network.model.services import Planner
+from discovery.containers.network.model.targets import Attachment, Caller
 from harness.containers.bridges import DROPPED, REFUSED, SILENCE_S, TIMEOUT_S
 from harness.containers.overlay_site import WEB, overlay_site, target
 

@@ -25,13 +25,13 @@ from h2.connection import H2Connection
 from h2.events import DataReceived, StreamEnded
 from h2.settings import SettingCodes
 
-from discovery.api.envoy.xds import grpc
-from discovery.api.envoy.xds.messages import ENDPOINTS
-from discovery.api.envoy.xds.server import AGGREGATED
-from discovery.drill.report.observations import ReadCounts
-from discovery.drill.storm import run_readers
-from discovery.drill.workload import running
-from discovery.system.process import raise_file_limit
+from discovery.base.system.process import raise_file_limit
+from discovery.cli.drill.report.observations import ReadCounts
+from discovery.cli.drill.storm import run_readers
+from discovery.cli.drill.workload import running
+from discovery.integrations.envoy.xds import grpc
+from discovery.integrations.envoy.xds.messages import ENDPOINTS
+from discovery.integrations.envoy.xds.server import AGGREGATED
 from harness.cluster.nodes import Cluster, Node, free_port
 from harness.waiting import eventually
 

@@ -21,7 +21,7 @@ from functools import partial
 import pytest
 
 from discovery import __version__
-from discovery.feature_levels import FLOOR, LEVEL
+from discovery.base.feature_levels import FLOOR, LEVEL
 from harness.cluster.frozen import differences
 from harness.cluster.installations import Deployment, EdgeHost, Host
 from harness.cluster.nodes import HOST, free_port

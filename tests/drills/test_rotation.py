@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from discovery.access import trust
+from discovery.base.access import trust
+from discovery.base.credentials import client_tls
 from discovery.client.http import API, Client
-from discovery.security import client_tls
 from harness.cluster.hosts import in_namespace
 from harness.cluster.processes import children
 from harness.cluster.setup_hosts import join_commands, machines

@@ -10,12 +10,12 @@ import socket
 import pytest
 from msgspec.structs import replace
 
-from discovery.network.kernel import conntrack, control, rules
-from discovery.network.model.access import plan_access
-from discovery.network.model.plan import ANY_PORT, Balancing, KernelPlan, ServiceRules, Tunnel
-from discovery.network.model.targets import Attachment, Caller, Target
-from discovery.reserved_keys.overlay_blocks import OverlayHost
-from discovery.traffic.projects import EVERY, CallerGroup, GroupAddress, Opening, PrivateContainer
+from discovery.base.reserved_keys.overlay_blocks import OverlayHost
+from discovery.base.traffic.projects import EVERY, CallerGroup, GroupAddress, Opening, PrivateContainer
+from discovery.containers.network.kernel import conntrack, control, rules
+from discovery.containers.network.model.access import plan_access
+from discovery.containers.network.model.plan import ANY_PORT, Balancing, KernelPlan, ServiceRules, Tunnel
+from discovery.containers.network.model.targets import Attachment, Caller, Target
 from harness.cluster.hosts import hosts
 from harness.containers.bridges import exchange
 from harness.containers.overlay_site import RANGE, WEB, Host, overlay_site, target

@@ -9,10 +9,10 @@ from collections import Counter
 import pytest
 from msgspec.structs import replace
 
-from discovery import limits
+from discovery.base import limits
 from discovery.containers.model.overlay_files import CONFIRMED_S_MAX, Backend, BalancedService, Services
-from discovery.network.kernel import control, service_table
-from discovery.network.model.services import Planner
+from discovery.containers.network.kernel import control, service_table
+from discovery.containers.network.model.services import Planner
 from harness.containers.bridges import DROPPED, REFUSED, SILENCE_S, TIMEOUT_S, exchange
 from harness.containers.overlay_site import WEB, overlay_site, target
 from harness.waiting import eventually

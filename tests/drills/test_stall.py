@@ -9,8 +9,8 @@ from collections.abc import Callable
 import aiohttp
 import pytest
 
-from discovery.drill.expiry_workload import ExpiringGroup
-from discovery.drill.workload import session
+from discovery.cli.drill.expiry_workload import ExpiringGroup
+from discovery.cli.drill.workload import session
 from harness.bench.cpu import CpuUsage
 from harness.checkers.measures import distribution
 from harness.cluster.nodes import Cluster

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery import limits
+from discovery.base import limits
 from harness.cluster.installations import Host
 from harness.cluster.link import Link
 from harness.cluster.nodes import HOST, HttpResponse, free_port

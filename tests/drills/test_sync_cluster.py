@@ -13,11 +13,11 @@ from pathlib import Path
 
 import pytest
 
-from discovery import limits
-from discovery.cli.sync import group
+from discovery.base import limits
+from discovery.base.credentials import client_tls
+from discovery.base.reserved_keys import catalog_names
 from discovery.client.http import Client
-from discovery.reserved_keys import consul_names
-from discovery.security import client_tls
+from discovery.integrations.syncs.commands import group
 from harness.cluster.certificates import Authority
 from harness.cluster.cli import run_cli
 from harness.cluster.link import Link
@@ -83,7 +83,7 @@ def wait_for_stale(node: Node, site: str, stale: bool = True) -> None:
 
 def sync_once(*arguments: str, code: int = 0) -> str:
     """Run ``--once``, assert its exit code, and return its stderr. A run that must fail gives up early."""
-    impatient = "from discovery.sync.engine import runner; runner.PATIENCE_S = 1.0; " if code else ""
+    impatient = "from discovery.integrations.syncs.engine import runner; runner.PATIENCE_S = 1.0; " if code else ""
     command = [sys.executable, "-P", "-c", f"{impatient}from discovery.cli import main; main()"]
     command += ["sync", "cluster", "--once", *arguments]
     result = subprocess.run(command, capture_output=True, text=True, check=False, timeout=WAIT_S)
@@ -128,7 +128,7 @@ def test_fields_and_consul_names_are_mirrored(east: Node, west: Node) -> None:
     entry = {"Node": "Host-1", "Address": C, "Service": service}
     check = {"CheckID": "slow", "Name": "slow", "Status": "warning", "ServiceID": "pay/1"}
     assert east.request("PUT", "/v1/catalog/register", {**entry, "Check": check}).status == 200
-    listing = f"namespaces/default/services/{consul_names.label('Pay_API')}/instances"
+    listing = f"namespaces/default/services/{catalog_names.label('Pay_API')}/instances"
     names = {"node": "Host-1", "node_address": C, "id": "pay/1", "name": "Pay_API"}
     for query, expected in (("", None), ("?consul=true", names), ("?consul=false", None)):
         assert east.request("GET", listing + query).json()["instances"][0].get("consul") == expected

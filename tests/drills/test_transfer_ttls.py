@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.model import lease_text
+from discovery.base.model import lease_text
 from harness.bench import dataset
 from harness.cluster.nodes import Cluster, Node
 from harness.waiting import eventually

@@ -16,7 +16,7 @@ from datetime import datetime
 import dnslib
 import pytest
 
-from discovery.drill.dns_client import DnsClient, dns_client
+from discovery.cli.drill.dns_client import DnsClient, dns_client
 from harness.checkers.guarantees import BUSY_TTL_S
 from harness.checkers.measures import distribution
 from harness.cluster.nodes import HOST, Cluster, Node, free_port

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery import limits
+from discovery.base import limits
 from harness.checkers.watch_client import WatchClient, read_current_state
 from harness.cluster.edges import running_edge
 from harness.cluster.nodes import Cluster, Node

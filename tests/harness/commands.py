@@ -7,8 +7,8 @@ from typing import Any
 
 import msgspec
 
-from discovery.command import Register
-from discovery.model import Instance, Port
+from discovery.base.command import Register
+from discovery.base.model import Instance, Port
 
 _lease_ids = itertools.count(1 << 40)
 

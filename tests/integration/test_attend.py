@@ -14,11 +14,11 @@ from typing import Any
 
 import pytest
 
-from discovery.containers.hooks import notify
-from discovery.containers.hooks.records import Record, RecordDirectory
-from discovery.containers.hooks.tracked_container import ClientPool, TrackedContainer
+from discovery.base.system.process import OPEN_FILES_WANTED
 from discovery.containers.linux import liveness
-from discovery.system.process import OPEN_FILES_WANTED
+from discovery.integrations.hooks import notify
+from discovery.integrations.hooks.records import Record, RecordDirectory
+from discovery.integrations.hooks.tracked_container import ClientPool, TrackedContainer
 from harness.fakes import http_server
 from harness.waiting import eventually
 

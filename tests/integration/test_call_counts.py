@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from discovery.traffic.calls import HEADER
+from discovery.base.traffic.calls import HEADER
 from harness.cluster.nodes import running_cluster
 from harness.waiting import eventually
 

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 from click.testing import Result
 
-from discovery.reserved_keys import service_addresses
+from discovery.base.reserved_keys import service_addresses
 from harness.cluster.cli import run_cli
 from harness.cluster.nodes import Node, running_node
 

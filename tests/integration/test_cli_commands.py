@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 from click.testing import Result
 
-from discovery import limits
+from discovery.base import limits
 from discovery.cli.services import kv_file
 from discovery.cli.services.defaults import default_id
 from discovery.cli.services.kv_file import Entry

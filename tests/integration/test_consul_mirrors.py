@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.reserved_keys.consul_names import mirror_id
+from discovery.base.reserved_keys.catalog_names import mirror_id
 from harness.cluster.edges import Edge
 from harness.cluster.nodes import Node
 from harness.cluster.requirements import require_client

@@ -11,15 +11,15 @@ from typing import Any
 
 import pytest
 
-from discovery import limits
-from discovery.command import Deregister, Meta, Register, StartHistory, encode
-from discovery.model import Instance
-from discovery.raft.core.engine import Engine
-from discovery.raft.protocol.types import Job, RaftSettings, run_job
-from discovery.raft.storage.disk import RealDisk
-from discovery.raft.storage.snapshots import SnapshotStore
-from discovery.raft.storage.wal import Wal
-from discovery.store import Store
+from discovery.base import limits
+from discovery.base.command import Deregister, Meta, Register, StartHistory, encode
+from discovery.base.model import Instance
+from discovery.cluster.raft.core.engine import Engine
+from discovery.cluster.raft.protocol.types import Job, RaftSettings, run_job
+from discovery.cluster.raft.storage.disk import RealDisk
+from discovery.cluster.raft.storage.snapshots import SnapshotStore
+from discovery.cluster.raft.storage.wal import Wal
+from discovery.cluster.store import Store
 
 PER_PASS = 2_000
 SMALL = RaftSettings(snapshot_bytes=256 * 1024, window_bytes=256 * 1024, entry_bytes=128 * 1024)

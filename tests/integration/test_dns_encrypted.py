@@ -22,10 +22,10 @@ import dns.rcode
 import dns.update
 import pytest
 
-from discovery import limits
+from discovery.base import limits
+from discovery.base.credentials.tsig_keyfile import Key
+from discovery.cluster.feed import frames
 from discovery.dns.protocol import codes, padding, tsig
-from discovery.feed import frames
-from discovery.security.tsig_keyfile import Key
 from harness.cluster import requirements
 from harness.cluster.certificates import Authority
 from harness.cluster.nodes import Node

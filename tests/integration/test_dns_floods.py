@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery import limits
+from discovery.base import limits
 from discovery.dns.protocol import edns
 from harness.bench.dns_load import Generator, measure_latencies, median_round_latencies, quantile, rss_mib
 from harness.cluster.measuring import also_measured

@@ -16,8 +16,8 @@ from typing import Any
 import dnslib
 import pytest
 
-from discovery.feed import consul_keys, frames
-from discovery.model import Service
+from discovery.base.model import Service
+from discovery.cluster.feed import catalog_keys, frames
 from harness.fakes.dns_case import instance, instance_record, query_packet, service_record
 from harness.fakes.dns_upstream import Upstream, answering, reply_to, silent, upstream
 from harness.fakes.dns_worker import DnsWorker, FeedNode, framed, read_framed
@@ -344,7 +344,7 @@ def test_host_names_are_not_followed_for_a_client_that_may_not_use_forwarding(wo
 
 def test_automatic_consul_zone_is_forwarded_only_while_disabled(workers: Workers) -> None:
     name = "web.service.consul"
-    switch = consul_keys.dns_instance("consul/settings", b'{"consul_zone":true}')
+    switch = catalog_keys.dns_instance("consul/settings", b'{"consul_zone":true}')
     assert switch is not None
     with upstream(answering(f"{name}. 9 IN A 192.0.2.1")) as server:
         worker, node = workers(server.address, consul_auto=True, networks={"blue": ["127.0.0.0/8"]})
@@ -360,7 +360,7 @@ def test_automatic_consul_zone_is_forwarded_only_while_disabled(workers: Workers
 
 @pytest.mark.parametrize(("zone", "own_address"), [("consul", "192.0.2.1"), ("dc2.consul", "10.0.0.7")])
 def test_forward_zone_takes_over_consul_or_one_datacenter(workers: Workers, zone: str, own_address: str) -> None:
-    switch = consul_keys.dns_instance("consul/settings", b'{"consul_zone":true}')
+    switch = catalog_keys.dns_instance("consul/settings", b'{"consul_zone":true}')
     assert switch is not None
     with upstream(answering("x. 9 IN A 192.0.2.1")) as consul:
         worker, node = workers(f"{zone}={consul.address}", consul_auto=True)

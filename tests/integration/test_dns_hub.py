@@ -7,10 +7,10 @@ from pathlib import Path
 
 import dnslib
 
-from discovery.command import Deregister, Meta, Register, StartHistory, encode
+from discovery.base.command import Deregister, Meta, Register, StartHistory, encode
+from discovery.cluster.feed.server import FeedHub
+from discovery.cluster.store import Store
 from discovery.dns.protocol import codes
-from discovery.feed.server import FeedHub
-from discovery.store import Store
 from harness.fakes.dns_case import instance, query_packet
 from harness.fakes.dns_worker import DnsWorker
 

@@ -12,9 +12,9 @@ from typing import Any
 
 import dnslib
 
+from discovery.base.model import Service
 from discovery.dns.server.network_responder import NetworkResponder
 from discovery.dns.zone.settings import DnsSettings
-from discovery.model import Service
 from harness.bench import dns_peers
 from harness.cluster.dns_query import query_dns
 from harness.cluster.edges import running_edge

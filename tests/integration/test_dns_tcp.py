@@ -14,7 +14,7 @@ from pathlib import Path
 import dnslib
 import pytest
 
-from discovery import limits
+from discovery.base import limits
 from discovery.dns.transport.loop import Loop
 from discovery.dns.transport.tcp import Connection, TcpServer
 from harness.fakes.dns_case import instance, instance_record, query_packet

@@ -18,10 +18,10 @@ import dns.tsig
 import dns.tsigkeyring
 import pytest
 
+from discovery.base.credentials.tsig_keyfile import Key
+from discovery.base.model import Instance
+from discovery.cluster.feed.frames import DropInstance, PutInstance
 from discovery.dns.protocol import codes, tsig
-from discovery.feed.frames import DropInstance, PutInstance
-from discovery.model import Instance
-from discovery.security.tsig_keyfile import Key
 from harness.bench import dns_peers
 from harness.cluster import requirements
 from harness.cluster.measuring import also_measured

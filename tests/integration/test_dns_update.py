@@ -16,9 +16,9 @@ import dns.tsigkeyring
 import dns.update
 import pytest
 
+from discovery.base.credentials.tsig_keyfile import Key
+from discovery.cluster.feed import frames
 from discovery.dns.protocol import codes, tsig
-from discovery.feed import frames
-from discovery.security.tsig_keyfile import Key
 from harness.cluster.nodes import Node
 from harness.cluster.secured import secured_cluster
 from harness.fakes.dns_worker import DnsWorker, FeedNode, framed, read_framed

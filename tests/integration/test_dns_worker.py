@@ -16,11 +16,11 @@ from pathlib import Path
 import dnslib
 import pytest
 
-from discovery import limits
+from discovery.base import limits
+from discovery.base.model import InstanceRecord
+from discovery.cluster.feed import frames
 from discovery.dns.protocol import codes
 from discovery.dns.worker import SYNC_S_MAX
-from discovery.feed import frames
-from discovery.model import InstanceRecord
 from harness.bench.dns_load import Probe, on_cpu_s
 from harness.cluster.measuring import also_measured
 from harness.cluster.processes import alive

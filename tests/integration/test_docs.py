@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from discovery.base.config.loader import load
+from discovery.cli.drill import plan
 from discovery.client import profile
-from discovery.config.loader import load
-from discovery.drill import plan
 from harness.cluster.certificates import Authority
 from harness.cluster.nodes import free_port
 from harness.guides import Terminal, steps

@@ -17,7 +17,7 @@ from urllib.request import Request, urlopen
 
 import pytest
 
-from discovery.security.server_tls import TlsFiles
+from discovery.base.credentials.server_tls import TlsFiles
 from harness.cluster.certificates import Authority
 from harness.cluster.edges import Edge, running_edge
 from harness.cluster.nodes import HOST, Node, free_port, request, running_cluster

@@ -15,8 +15,9 @@ from typing import Any
 
 import pytest
 
-from discovery.access import join_token
-from discovery.security import ca, client_tls
+from discovery.base.access import join_token
+from discovery.base.credentials import client_tls
+from discovery.security import ca
 from harness.cluster.edges import Edge
 from harness.cluster.nodes import Node, free_port
 from harness.waiting import eventually, throughout

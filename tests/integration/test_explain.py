@@ -13,9 +13,9 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
+from discovery.cli.explain import collect
 from discovery.cli.services import catalog
 from discovery.cli.services.explain import explain as command
-from discovery.explain import collect
 from harness.cluster.nodes import Node, free_port, running_node
 from harness.cluster.secured import SecuredCluster, secured_cluster
 from harness.containers.netns import SEARCH, container

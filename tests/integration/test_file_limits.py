@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 import pytest
 
-from discovery import limits
+from discovery.base import limits
 
 pytestmark = pytest.mark.long
 

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from discovery.security.server_tls import TlsFiles
-from discovery.system.process import raise_file_limit
+from discovery.base.credentials.server_tls import TlsFiles
+from discovery.base.system.process import raise_file_limit
 from harness.bench.dns_load import rss_mib
 from harness.cluster.certificates import Authority
 from harness.cluster.edges import Edge, running_edge

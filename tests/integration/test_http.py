@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from discovery import limits
+from discovery.base import limits
 from harness.bench.dns_load import measure_latencies, median_round_latencies, quantile
 from harness.cluster.measuring import also_measured
 from harness.cluster.nodes import HOST, HttpResponse, Node

@@ -17,7 +17,7 @@ import msgspec
 import pytest
 from click.testing import Result
 
-from discovery.access import join_token, trust
+from discovery.base.access import join_token, trust
 from discovery.cli.setup import runners
 from discovery.client import known_cluster, profile
 from discovery.security import ca

@@ -18,9 +18,9 @@ from typing import Any
 import pytest
 import yaml
 
-from discovery.sync.kubernetes import credentials, kubeconfig, reflector
-from discovery.sync.kubernetes.client import ResourceClient
-from discovery.sync.kubernetes.transport import ApiConfig, ApiServerError
+from discovery.integrations.syncs.kubernetes import credentials, kubeconfig, reflector
+from discovery.integrations.syncs.kubernetes.client import ResourceClient
+from discovery.integrations.syncs.kubernetes.transport import ApiConfig, ApiServerError
 from harness.cluster.nodes import HOST, free_port
 from harness.cluster.requirements import PROGRAM, require_client
 from harness.fakes.kubernetes_mirror import WAIT_S, running_mirror

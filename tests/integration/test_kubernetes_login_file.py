@@ -9,8 +9,8 @@ import shlex
 import pytest
 import yaml
 
-from discovery.access import trust
-from discovery.node.keyrings import LINKS_MAX
+from discovery.base.access import trust
+from discovery.daemon.node.keyrings import LINKS_MAX
 from harness.cluster.loopback_hosts import Host, succeeded
 from harness.dev.manifests import CHART, helm
 from harness.kubernetes.apiserver import pod, running_api_server

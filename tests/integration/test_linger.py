@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.limits import DNS_LINGER_S_MAX
+from discovery.base.limits import DNS_LINGER_S_MAX
 from discovery.supervisor.main import DRAIN_TIMEOUT_S, FORCE_STOP_AFTER_S
 from harness.cluster.nodes import running_node
 from harness.cluster.processes import alive

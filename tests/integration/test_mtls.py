@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
+from discovery.base.credentials.server_tls import TlsFiles
 from discovery.security.ca import Pair
-from discovery.security.server_tls import TlsFiles
 from harness.cluster.certificates import Authority, options
 from harness.cluster.cli import run_cli
 from harness.cluster.nodes import Cluster, Node, free_port, running_node

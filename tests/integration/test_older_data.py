@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from discovery.feature_levels import LEVEL
+from discovery.base.feature_levels import LEVEL
 from harness.cluster.nodes import Node
 from harness.waiting import eventually
 

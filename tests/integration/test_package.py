@@ -202,7 +202,7 @@ def test_installed_command_runs_outside_checkout(installed: Path, tmp_path: Path
 
 def test_wheel_does_not_shadow_dnspython(installed: Path, tmp_path: Path) -> None:
     code = (
-        "import dns.resolver, discovery.dns, discovery.api.app, discovery.dns.worker, discovery.node.main\n"
+        "import dns.resolver, discovery.dns, discovery.api.app, discovery.dns.worker, discovery.daemon.node.main\n"
         "print(dns.__file__, discovery.dns.__file__, discovery.api.__file__, sep='\\n')"
     )
     theirs, ours, api = run(installed / "bin/python", "-c", code, folder=tmp_path).splitlines()
@@ -277,7 +277,7 @@ def test_client_imports_only_the_libraries_that_it_declares(graph: grimp.ImportG
         "adapters.for_requests -> urllib3",  # comes with requests
         "async_http -> aiohttp",
         "async_http -> yarl",  # comes with aiohttp
-        "discovery.system.user_files -> webencodings",
+        "discovery.base.system.user_files -> webencodings",
     }
 
 

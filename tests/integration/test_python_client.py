@@ -248,7 +248,7 @@ def test_locks_exclude_each_other_across_a_leader_kill(nodes: Cluster, client: C
 def test_holder_with_a_hung_server_is_told_before_the_next_holder_starts(
     nodes: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("discovery.retry.server_list.ServerList.learn", lambda *_: None)
+    monkeypatch.setattr("discovery.base.retry.server_list.ServerList.learn", lambda *_: None)
     node = nodes.followers()[0]
     with Client(node.url, timeout=2) as isolated:
         lock = isolated.lock("hung", ttl=3).acquire()

@@ -10,13 +10,13 @@ import time
 
 import pytest
 
-from discovery import limits
-from discovery.errors import ConfigError, CorruptData, NotApplied, OutcomeUnknown, Unavailable
-from discovery.raft import Raft, RaftConfig, pending_calls
-from discovery.raft.protocol.types import RaftSettings
-from discovery.raft.storage.data_dir import DataDirectory
-from discovery.raft.storage.disk import RealDisk
-from discovery.raft.storage.wal import Wal
+from discovery.base import limits
+from discovery.base.errors import ConfigError, CorruptData, NotApplied, OutcomeUnknown, Unavailable
+from discovery.cluster.raft import Raft, RaftConfig, pending_calls
+from discovery.cluster.raft.protocol.types import RaftSettings
+from discovery.cluster.raft.storage.data_dir import DataDirectory
+from discovery.cluster.raft.storage.disk import RealDisk
+from discovery.cluster.raft.storage.wal import Wal
 from harness.cluster.raft_members import IDS, ZONE, Members
 from harness.fakes.raft_member import ItemsMachine
 from harness.waiting import until

@@ -7,11 +7,11 @@ import threading
 
 import pytest
 
-from discovery.errors import CorruptData
-from discovery.raft.driver import Driver
-from discovery.raft.protocol import messages
-from discovery.raft.protocol.messages import AppendEntries, NextIndex
-from discovery.raft.protocol.types import InstallSnapshot, Output, SaveSnapshot
+from discovery.base.errors import CorruptData
+from discovery.cluster.raft.driver import Driver
+from discovery.cluster.raft.protocol import messages
+from discovery.cluster.raft.protocol.messages import AppendEntries, NextIndex
+from discovery.cluster.raft.protocol.types import InstallSnapshot, Output, SaveSnapshot
 from harness.waiting import until
 
 APPEND = AppendEntries(1, 1, 0, 1, 0)

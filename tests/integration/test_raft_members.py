@@ -11,9 +11,9 @@ import time
 
 import pytest
 
-from discovery.errors import Conflict, NotFound, RegistryError
-from discovery.raft import Raft
-from discovery.raft.protocol.types import RaftSettings
+from discovery.base.errors import Conflict, NotFound, RegistryError
+from discovery.cluster.raft import Raft
+from discovery.cluster.raft.protocol.types import RaftSettings
 from harness.cluster.measuring import also_measured
 from harness.cluster.raft_members import Members
 from harness.fakes.raft_member import ItemsMachine

@@ -9,10 +9,10 @@ import threading
 
 import pytest
 
-from discovery.errors import DiskFull
-from discovery.raft import Raft, RaftConfig, driver
-from discovery.raft.protocol.types import RaftSettings
-from discovery.raft.storage import snapshots
+from discovery.base.errors import DiskFull
+from discovery.cluster.raft import Raft, RaftConfig, driver
+from discovery.cluster.raft.protocol.types import RaftSettings
+from discovery.cluster.raft.storage import snapshots
 from harness.fakes.raft_member import ItemsMachine
 from harness.waiting import until
 

@@ -11,8 +11,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from discovery import limits
-from discovery.security.cert_reloader import CertReloader
+from discovery.base import limits
+from discovery.base.credentials.cert_reloader import CertReloader
 from harness.cluster.certificates import Authority
 from harness.fakes.raft_peer import IDS, Peer, frame
 from harness.waiting import until

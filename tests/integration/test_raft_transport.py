@@ -10,12 +10,12 @@ import time
 
 import pytest
 
-from discovery import limits
-from discovery.raft.protocol import messages
-from discovery.raft.protocol.messages import AppRequest
-from discovery.raft.transport.connection import _is_loopback
-from discovery.raft.transport.handshake import NONCE_BYTES, Dialer, Hello
-from discovery.security.cert_reloader import CertReloader
+from discovery.base import limits
+from discovery.base.credentials.cert_reloader import CertReloader
+from discovery.cluster.raft.protocol import messages
+from discovery.cluster.raft.protocol.messages import AppRequest
+from discovery.cluster.raft.transport.connection import _is_loopback
+from discovery.cluster.raft.transport.handshake import NONCE_BYTES, Dialer, Hello
 from harness.cluster.certificates import Authority
 from harness.fakes.raft_peer import IDS, Peer, announcement, frame
 from harness.waiting import until

@@ -10,12 +10,12 @@ import time
 import msgspec
 import pytest
 
+from discovery.base.feature_levels import FLOOR, HOLDS, LEVEL
 from discovery.containers.model import overlay_files
 from discovery.containers.model.host_roles import HostRoles
-from discovery.feature_levels import FLOOR, HOLDS, LEVEL
-from discovery.network.model.ledger import Ledger
-from discovery.network.process import calls, fences
-from discovery.network.process.main import LEDGER_FILE
+from discovery.containers.network.model.ledger import Ledger
+from discovery.containers.network.process import calls, fences
+from discovery.containers.network.process.main import LEDGER_FILE
 from harness.cluster.frozen import AGENTS, FOLDER, ONCE, SERVICES, differences, site_of
 from harness.cluster.nodes import bearer, free_port
 from harness.cluster.releases import RELEASES

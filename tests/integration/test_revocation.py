@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.access import join_token
+from discovery.base.access import join_token
 from harness.cluster.cli import run_cli
 from harness.cluster.installations import Host
 from harness.cluster.nodes import Node, bearer

@@ -15,23 +15,24 @@ from unittest import mock
 import msgspec
 import pytest
 
-from discovery import feature_levels
-from discovery.access import join_token, trust
-from discovery.command import PutToken
-from discovery.config import cluster_secret
-from discovery.config.schema import Config, with_value
-from discovery.errors import Conflict, NotApplied, RegistryError, Unavailable
-from discovery.feed.server import FeedHub
-from discovery.node import keyrings
-from discovery.node import rotation as node_rotation
-from discovery.node.certificates import Certificates
-from discovery.raft import Raft, RaftConfig
-from discovery.raft.protocol.types import RaftSettings
-from discovery.registry.service import Registry
-from discovery.security import ca, identity, renew, renewal_plan, renewal_scheduler, rotate, server_tls, tokens
-from discovery.security.pem_files import in_memory
-from discovery.security.rotation_plan import STEP_RPC, Progress, Rotation, Step, StepRequest, decide, identify
-from discovery.system import atomic_file
+from discovery.base import feature_levels
+from discovery.base.access import join_token, trust
+from discovery.base.command import PutToken
+from discovery.base.config import cluster_secret
+from discovery.base.config.schema import Config, with_value
+from discovery.base.credentials import renewal_plan, renewal_scheduler, server_tls, tokens
+from discovery.base.credentials.pem_files import in_memory
+from discovery.base.credentials.rotation_plan import STEP_RPC, Progress, Rotation, Step, StepRequest, decide, identify
+from discovery.base.errors import Conflict, NotApplied, RegistryError, Unavailable
+from discovery.base.system import atomic_file
+from discovery.cluster.feed.server import FeedHub
+from discovery.cluster.raft import Raft, RaftConfig
+from discovery.cluster.raft.protocol.types import RaftSettings
+from discovery.cluster.registry.service import Registry
+from discovery.daemon.node import keyrings
+from discovery.daemon.node import rotation as node_rotation
+from discovery.daemon.node.certificates import Certificates
+from discovery.security import ca, identity, renew, rotate
 from harness.cluster.cli import run_cli
 from harness.cluster.nodes import running_node
 from harness.waiting import eventually, until
@@ -134,7 +135,7 @@ class Nodes(contextlib.AbstractAsyncContextManager):
             return Step("done") if phases == {stop_after} else decide(replace, leader, reports, agents)
 
         replace, notes = "", []
-        with mock.patch("discovery.security.rotation_plan.decide", decide_or_stop):
+        with mock.patch("discovery.base.credentials.rotation_plan.decide", decide_or_stop):
             async with asyncio.timeout(60):
                 while True:
                     progress = await self.step(credential, replace)

@@ -21,13 +21,13 @@ import pytest
 from envoy.config.endpoint.v3.endpoint_pb2 import ClusterLoadAssignment
 from msgspec.structs import replace
 
-from discovery.api.envoy.endpoints.assignment import CACHED_INSTANCES_MIN
+from discovery.base.model import Instance, Policy, Port
+from discovery.base.naming import sites
+from discovery.base.reserved_keys import sync_keys
+from discovery.base.traffic import selection
+from discovery.base.traffic.selection import TIERS, Position
 from discovery.client import Client
-from discovery.model import Instance, Policy, Port
-from discovery.naming import sites
-from discovery.reserved_keys import sync_keys
-from discovery.traffic import selection
-from discovery.traffic.selection import TIERS, Position
+from discovery.integrations.envoy.endpoints.assignment import CACHED_INSTANCES_MIN
 from harness.checkers import assignments
 from harness.cluster.edges import running_edge
 from harness.cluster.nodes import HOST, Node, free_port, running_node

@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from discovery.sync.engine.model import SourceUnavailable
-from discovery.sync.etcd import adapter, client
-from discovery.sync.etcd.adapter import EtcdAdapter
-from discovery.sync.etcd.convert import Layout
+from discovery.integrations.syncs.engine.model import SourceUnavailable
+from discovery.integrations.syncs.etcd import adapter, client
+from discovery.integrations.syncs.etcd.adapter import EtcdAdapter
+from discovery.integrations.syncs.etcd.convert import Layout
 from harness.cluster.dns_query import query_dns
 from harness.cluster.link import Link
 from harness.cluster.mirrors import instances

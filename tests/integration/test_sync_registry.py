@@ -12,17 +12,25 @@ import click
 import pytest
 from click.testing import CliRunner, Result
 
-from discovery.cli.sync import common, group
-from discovery.cli.sync.group import sync
-from discovery.sync.engine import runner
-from discovery.sync.engine.adapter import Malformed, Record, Sink
-from discovery.sync.engine.adapter_source import AdapterSource
-from discovery.sync.engine.model import Coverage, DesiredState, Key, Owner, RunSettings, SourceHealth, SourceUnavailable
-from discovery.sync.engine.reconciler import Reconciler
-from discovery.sync.engine.registry import RegistryClient
-from discovery.sync.engine.source import ReplicaContext, Source
-from discovery.sync.engine.work_queue import WorkQueue
-from discovery.sync.kubernetes.source import ServiceComparison
+from discovery.integrations.syncs.commands import common, group
+from discovery.integrations.syncs.commands.group import sync
+from discovery.integrations.syncs.engine import runner
+from discovery.integrations.syncs.engine.adapter import Malformed, Record, Sink
+from discovery.integrations.syncs.engine.adapter_source import AdapterSource
+from discovery.integrations.syncs.engine.model import (
+    Coverage,
+    DesiredState,
+    Key,
+    Owner,
+    RunSettings,
+    SourceHealth,
+    SourceUnavailable,
+)
+from discovery.integrations.syncs.engine.reconciler import Reconciler
+from discovery.integrations.syncs.engine.registry import RegistryClient
+from discovery.integrations.syncs.engine.source import ReplicaContext, Source
+from discovery.integrations.syncs.engine.work_queue import WorkQueue
+from discovery.integrations.syncs.kubernetes.source import ServiceComparison
 from harness.cluster.installations import Host
 from harness.cluster.nodes import Node
 from harness.waiting import eventually

@@ -13,10 +13,10 @@ from kazoo.client import KazooClient
 from kazoo.security import OPEN_ACL_UNSAFE, make_digest_acl
 from msgspec.structs import replace
 
-from discovery.sync.engine.adapter import Malformed
-from discovery.sync.zookeeper import session, tree
-from discovery.sync.zookeeper.adapter import ZooKeeperAdapter
-from discovery.sync.zookeeper.session import Ensemble
+from discovery.integrations.syncs.engine.adapter import Malformed
+from discovery.integrations.syncs.zookeeper import session, tree
+from discovery.integrations.syncs.zookeeper.adapter import ZooKeeperAdapter
+from discovery.integrations.syncs.zookeeper.session import Ensemble
 from harness.cluster.link import Link
 from harness.cluster.mirrors import instances
 from harness.cluster.nodes import HOST, Node, free_port, request

@@ -15,11 +15,11 @@ from typing import Any
 
 import pytest
 
-from discovery.command import Meta, Register, StartHistory, encode
-from discovery.model import Instance, Port
-from discovery.reserved_keys import service_addresses
-from discovery.store import Store
-from discovery.store.snapshot import backup
+from discovery.base.command import Meta, Register, StartHistory, encode
+from discovery.base.model import Instance, Port
+from discovery.base.reserved_keys import service_addresses
+from discovery.cluster.store import Store
+from discovery.cluster.store.snapshot import backup
 from harness.cluster.cli import run_cli
 from harness.cluster.nodes import Cluster, Node, running_node
 from harness.cluster.processes import freeze

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from discovery import limits
+from discovery.base import limits
 from harness.cluster.edges import Edge, running_edge
 from harness.cluster.nodes import Node, running_node
 from harness.waiting import eventually

@@ -8,11 +8,11 @@ from ipaddress import IPv4Address
 
 import pytest
 
-from discovery import feature_levels
-from discovery.command import Meta, Register, StartHistory, encode
-from discovery.model import Instance, Port
-from discovery.store import Store
-from discovery.store.snapshot import backup
+from discovery.base import feature_levels
+from discovery.base.command import Meta, Register, StartHistory, encode
+from discovery.base.model import Instance, Port
+from discovery.cluster.store import Store
+from discovery.cluster.store.snapshot import backup
 from harness.cluster.edges import running_edge
 
 pytestmark = pytest.mark.system

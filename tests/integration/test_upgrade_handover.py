@@ -15,8 +15,8 @@ from pathlib import Path
 
 import pytest
 
-from discovery.agent.row import SILENCE_S_MIN
-from discovery.reserved_keys.agents import TTL_MS
+from discovery.base.reserved_keys.agents import TTL_MS
+from discovery.host.agent.row import SILENCE_S_MIN
 from harness.cluster.edges import running_edge
 from harness.cluster.nodes import querying, running_node
 from harness.cluster.processes import alive, children

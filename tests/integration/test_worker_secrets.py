@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from discovery import feature_levels
+from discovery.base import feature_levels
 from harness.cluster.cli import run_cli
 from harness.cluster.nodes import HOST
 from harness.fakes.http_server import server

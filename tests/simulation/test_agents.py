@@ -10,11 +10,11 @@ import weakref
 
 import pytest
 
-from discovery.agent import decisions
-from discovery.agent.row import Row
-from discovery.consul import node_plan
-from discovery.raft.core.engine import Engine
-from discovery.store import Store
+from discovery.cluster.catalog import node_plan
+from discovery.cluster.raft.core.engine import Engine
+from discovery.cluster.store import Store
+from discovery.host.agent import decisions
+from discovery.host.agent.row import Row
 from harness.fleet.model import Action, Kind
 from harness.fleet.plan import EDGES, NODES, Fault, FaultKind, Interruption, LastOutage, Operation, Plan, Round, Setback
 from harness.scale import scaled
@@ -74,7 +74,7 @@ def test_entry_that_an_operator_held_and_removed_returns_from_a_backup_with_main
     kind, hold, monkeypatch
 ):
     """Its node is killed before the record's next regular save, and snapshots have replaced its log."""
-    monkeypatch.setattr("discovery.agent.saver.SAVE_INTERVAL_S", 3600)
+    monkeypatch.setattr("discovery.host.agent.saver.SAVE_INTERVAL_S", 3600)
     monkeypatch.setattr(Engine, "_snapshot_threshold_reached", lambda self: True)
     plan = Plan()
     entry = plan.add(kind, NODES[2], "web")

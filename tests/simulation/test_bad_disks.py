@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from discovery.raft.core.engine import Engine
+from discovery.cluster.raft.core.engine import Engine
 from harness.scale import scaled
 from harness.sim.disk import SimDisk
 from harness.sim.mutants import first_caught

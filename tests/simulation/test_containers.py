@@ -2,9 +2,9 @@
 
 import pytest
 
+from discovery.containers.network.model import targets
+from discovery.containers.network.process.main import Overlay
 from discovery.containers.tracker.reconciler import Reconciler
-from discovery.network.model import targets
-from discovery.network.process.main import Overlay
 from harness.scale import scaled
 from harness.sim.container_host import Hang
 from harness.sim.containers import ContainerSimulation

@@ -5,8 +5,8 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from discovery.feature_levels import BASE, FLOOR
-from discovery.registry.service import Registry
+from discovery.base.feature_levels import BASE, FLOOR
+from discovery.cluster.registry.service import Registry
 from harness.scale import scaled
 from harness.sim.membership import MemberSimulation
 from harness.sim.runner import Plan

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from discovery.raft.core import engine
-from discovery.raft.core.syncobj import Core
+from discovery.cluster.raft.core import engine
+from discovery.cluster.raft.core.syncobj import Core
 from harness.scale import scaled
 from harness.sim.membership import MemberSimulation, main, simulate
 from harness.sim.mutants import first_caught

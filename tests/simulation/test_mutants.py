@@ -7,14 +7,14 @@ from typing import Any
 import pytest
 from msgspec import structs
 
-from discovery.command import Put, Register, Written, encode
-from discovery.lease.lessor import ExpiredLease
-from discovery.model import Instance
-from discovery.raft.core import engine, install_snapshot
-from discovery.raft.core.conf_change import ConfChanges
-from discovery.raft.core.syncobj import Core
-from discovery.raft.protocol import entries, messages
-from discovery.raft.protocol.configuration import Add
+from discovery.base.command import Put, Register, Written, encode
+from discovery.base.model import Instance
+from discovery.cluster.lease.lessor import ExpiredLease
+from discovery.cluster.raft.core import engine, install_snapshot
+from discovery.cluster.raft.core.conf_change import ConfChanges
+from discovery.cluster.raft.core.syncobj import Core
+from discovery.cluster.raft.protocol import entries, messages
+from discovery.cluster.raft.protocol.configuration import Add
 from harness.fakes.raft_network import FakeNetwork
 from harness.scale import scaled
 from harness.sim import mutants

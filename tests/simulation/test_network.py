@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from discovery.raft.protocol.messages import Campaign
+from discovery.cluster.raft.protocol.messages import Campaign
 from harness.sim.network import Network, World
 
 

@@ -6,9 +6,9 @@ import re
 
 import pytest
 
-from discovery.command import Put, encode
-from discovery.raft.core.engine import Engine
-from discovery.raft.protocol.messages import Campaign
+from discovery.base.command import Put, encode
+from discovery.cluster.raft.core.engine import Engine
+from discovery.cluster.raft.protocol.messages import Campaign
 from harness.scale import scaled
 from harness.sim.invariants import Violation
 from harness.sim.mutants import (

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from discovery.command import Grant, Revoke, encode
-from discovery.lease import carryover
-from discovery.raft.protocol import messages
+from discovery.base.command import Grant, Revoke, encode
+from discovery.cluster.lease import carryover
+from discovery.cluster.raft.protocol import messages
 from harness.scale import scaled
 from harness.sim import mutants
 from harness.sim.invariants import Violation

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from discovery.system import netlink
+from discovery.base.system import netlink
 from harness.fakes import http_server
 
 

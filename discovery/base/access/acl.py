@@ -25,9 +25,9 @@ from typing import Final, Literal
 
 import msgspec
 
-from discovery.errors import Forbidden, RegistryError, Unauthorized
-from discovery.model import Instance, is_name
-from discovery.naming import sites
+from discovery.base.errors import Forbidden, RegistryError, Unauthorized
+from discovery.base.model import Instance, is_name
+from discovery.base.naming import sites
 
 Permission = Literal["open", "read", "register", "operate"]
 

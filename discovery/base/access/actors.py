@@ -14,7 +14,7 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-from discovery.model import is_label
+from discovery.base.model import is_label
 
 TSIG_PREFIX: Final = "dns:"
 _VIA: Final = " via "

@@ -11,7 +11,7 @@ import hashlib
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final
 
-from discovery.access.acl import CONTAINERS_PREFIX
+from discovery.base.access.acl import CONTAINERS_PREFIX
 
 NODE_RULES: Final = ("operate",)
 EDGE_RULES: Final = ("read", "register:system/agents")

@@ -15,9 +15,9 @@ from typing import Final, Literal
 
 import msgspec
 
-from discovery.access import host_tokens, trust
-from discovery.access.trust import certificates as certificates
-from discovery.errors import InvalidInput
+from discovery.base.access import host_tokens, trust
+from discovery.base.access.trust import certificates as certificates
+from discovery.base.errors import InvalidInput
 
 Role = Literal["node", "edge"]
 LOGIN: Final = "login"

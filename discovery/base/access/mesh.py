@@ -6,7 +6,7 @@ import re
 from collections.abc import Collection, Mapping
 from typing import Final
 
-from discovery.model import InstanceRecord, is_name
+from discovery.base.model import InstanceRecord, is_name
 
 PORT_PREFIX: Final = "mesh-"
 """A port with this prefix requires mutual TLS."""

@@ -13,9 +13,9 @@ from typing import Final, Literal
 
 from msgspec.structs import replace
 
-from discovery import limits
-from discovery.errors import Conflict
-from discovery.model import OldSecret, Token
+from discovery.base import limits
+from discovery.base.errors import Conflict
+from discovery.base.model import OldSecret, Token
 
 State = Literal["valid", "expiring", "expired"]
 

@@ -7,9 +7,9 @@ import re
 from typing import Final
 from urllib.parse import SplitResult, urlsplit
 
-from discovery.config.schema import Config
-from discovery.model import is_label
-from discovery.syntax import inputs
+from discovery.base.config.schema import Config
+from discovery.base.model import is_label
+from discovery.base.syntax import inputs
 
 HOST_NAME: Final = re.compile(
     r"(?=.{1,253}\Z)[a-z0-9_]([a-z0-9_-]{0,61}[a-z0-9_])?(\.[a-z0-9_]([a-z0-9_-]{0,61}[a-z0-9_])?)*\.?", re.I

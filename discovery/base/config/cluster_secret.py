@@ -7,15 +7,15 @@ import os
 from pathlib import Path
 from typing import Final
 
-from discovery.security.rotation_plan import identify
-from discovery.system import user_files
+from discovery.base.credentials.rotation_plan import identify
+from discovery.base.system import user_files
 
 BYTES_MIN: Final = 16  # a shorter secret could be brute-forced from one recorded handshake
 _TEXT_BYTES: Final = bytes(range(0x20, 0x7F)) + b"\t\r\n"
 
 
 def read(path: str) -> bytes:
-    """Return the secret in a file. Raises :class:`~discovery.system.user_files.InvalidFile`."""
+    """Return the secret in a file. Raises :class:`~discovery.base.system.user_files.InvalidFile`."""
     data = user_files.read_bytes(path)
     if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) and _is_text(data[2:].replace(b"\0", b"")):
         raise user_files.InvalidFile(path, "is encoded as UTF-16 or UTF-32; save it as UTF-8")

@@ -1,8 +1,8 @@
 """Merge the defaults, the TOML file, environment variables and flags into a validated :class:`Config`.
 
 Each source overrides the ones before it. An unknown key in the file is an error, but an unknown ``DISCOVERY_*``
-variable is at most a warning, because Kubernetes injects some. :mod:`discovery.config.spelling` parses the values,
-msgspec checks the types, and :mod:`discovery.config.validation` checks everything else.
+variable is at most a warning, because Kubernetes injects some. :mod:`discovery.base.config.spelling` parses the values,
+msgspec checks the types, and :mod:`discovery.base.config.validation` checks everything else.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from typing import Any, Final
 
 import msgspec
 
-from discovery.config import spelling, validation
-from discovery.config.schema import BY_KEY, OPTIONS, SECTIONS, Config, Option, RawConfig, config_error
-from discovery.errors import ConfigError
-from discovery.retry.server_list import InvalidServer, server_url
-from discovery.syntax import inputs
-from discovery.syntax.inputs import InvalidValue
-from discovery.system import cpus, own_address, user_files
+from discovery.base.config import spelling, validation
+from discovery.base.config.schema import BY_KEY, OPTIONS, SECTIONS, Config, Option, RawConfig, config_error
+from discovery.base.errors import ConfigError
+from discovery.base.retry.server_list import InvalidServer, server_url
+from discovery.base.syntax import inputs
+from discovery.base.syntax.inputs import InvalidValue
+from discovery.base.system import cpus, own_address, user_files
 
 __all__ = ["BY_KEY", "OPTIONS", "Config", "Option", "load"]
 

@@ -15,8 +15,8 @@ from typing import Any, Final
 
 import dnslib
 
-from discovery import limits
-from discovery.naming import name_text
+from discovery.base import limits
+from discovery.base.naming import name_text
 
 DATA_BYTES_MAX: Final = limits.DNS_STATIC_RECORD_BYTES_MAX
 NAME_CHARS_MAX: Final = 253
@@ -64,7 +64,7 @@ def unquoted(text: str) -> str:
 
 
 def domain(text: str, origin: str | None) -> str:
-    """Return a name in lower case, as :func:`discovery.naming.name_text.join` writes it. The root is the empty string.
+    """Return a name in lower case, as ``naming.name_text.join`` writes it. The root is the empty string.
 
     Args:
         origin: completes ``@`` and a name without a final dot. If it is ``None``, those are errors.

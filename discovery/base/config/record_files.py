@@ -13,12 +13,12 @@ import re
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final, NamedTuple
 
-from discovery import limits
-from discovery.config import record_data
-from discovery.config.record_data import InvalidRecord, quoted
-from discovery.naming import name_text
-from discovery.naming.static_records import AAAA, PTR, SOA, A
-from discovery.system.user_files import InvalidFile
+from discovery.base import limits
+from discovery.base.config import record_data
+from discovery.base.config.record_data import InvalidRecord, quoted
+from discovery.base.naming import name_text
+from discovery.base.naming.static_records import AAAA, PTR, SOA, A
+from discovery.base.system.user_files import InvalidFile
 
 _HOST_LINE: Final = re.compile(r"^[^\S\n]*+([^\s#][^#\n]*+)", re.MULTILINE)
 _HOST_NAME: Final = re.compile(r"((?:[a-z0-9_/-]{1,63}|\*)(?:\.(?:[a-z0-9_/-]{1,63}|\*)){0,126})\.?")

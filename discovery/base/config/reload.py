@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-from discovery.config.schema import OPTIONS, Config, value_of, with_value
+from discovery.base.config.schema import OPTIONS, Config, value_of, with_value
 
 RELOADABLE: Final = frozenset({
     "networks", "dns.ttl", "dns.udp_max", "dns.max_answers", "dns.rate_limit", "dns.rate_slip", "dns.rate_exempt",

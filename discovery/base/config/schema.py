@@ -13,10 +13,10 @@ from typing import Any, Final, Literal, NoReturn
 
 import msgspec
 
-from discovery import limits
-from discovery.errors import ConfigError, FieldError
-from discovery.naming.zones import CONSUL_ZONE
-from discovery.syntax import inputs
+from discovery.base import limits
+from discovery.base.errors import ConfigError, FieldError
+from discovery.base.naming.zones import CONSUL_ZONE
+from discovery.base.syntax import inputs
 
 Kind = Literal["text", "integer", "boolean", "list", "table", "lists"]
 
@@ -61,7 +61,7 @@ class Option(msgspec.Struct, frozen=True):
         key: the name in the TOML file, such as ``dns.ttl``.
         group: one of :data:`GROUPS`.
         metavar: the placeholder for its value in ``--help``. ``TIME``, ``FILE``, ``DIR``, ``NAME=FILE`` and ``IP:PORT``
-            also select the grammar in :mod:`discovery.config.spelling`.
+            also select the grammar in :mod:`discovery.base.config.spelling`.
         short: replaces the key in the preferred flag and variable (``--http`` for ``http.listen``).
         default_note: describes a default that is computed at start-up.
         takes_several: whether a text may be repeated or given as a list. Its values are then joined by commas.

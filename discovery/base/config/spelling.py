@@ -7,11 +7,11 @@ from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import Any, Final
 
-from discovery.config import upstreams
-from discovery.config.addresses import external_url
-from discovery.config.schema import BY_KEY, Option, RawConfig
-from discovery.syntax import inputs
-from discovery.system import user_files
+from discovery.base.config import upstreams
+from discovery.base.config.addresses import external_url
+from discovery.base.config.schema import BY_KEY, Option, RawConfig
+from discovery.base.syntax import inputs
+from discovery.base.system import user_files
 
 _DEFAULT_PORTS: Final = {
     "http.listen": 8500, "dns.listen": 8600, "raft.listen": 8300, "dns.tls_listen": 853, "dns.https_listen": 443,

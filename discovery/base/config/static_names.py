@@ -21,18 +21,18 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from discovery import limits
-from discovery.config import record_files
-from discovery.config.record_data import KEY_TYPES, quoted
-from discovery.config.record_files import Host, Record, Text
-from discovery.config.schema import Config
-from discovery.naming import static_records
-from discovery.naming.static_records import AAAA, CNAME, NS, PTR, SOA, A, RecordSet
-from discovery.naming.zones import Zones, ancestors, forward_zones, is_reverse, is_within
-from discovery.syntax import inputs
-from discovery.system import file_changes, user_files
-from discovery.system.file_changes import Version, Versions
-from discovery.system.user_files import InvalidFile
+from discovery.base import limits
+from discovery.base.config import record_files
+from discovery.base.config.record_data import KEY_TYPES, quoted
+from discovery.base.config.record_files import Host, Record, Text
+from discovery.base.config.schema import Config
+from discovery.base.naming import static_records
+from discovery.base.naming.static_records import AAAA, CNAME, NS, PTR, SOA, A, RecordSet
+from discovery.base.naming.zones import Zones, ancestors, forward_zones, is_reverse, is_within
+from discovery.base.syntax import inputs
+from discovery.base.system import file_changes, user_files
+from discovery.base.system.file_changes import Version, Versions
+from discovery.base.system.user_files import InvalidFile
 
 _WITH_ORIGIN: Final = re.compile(r"([A-Za-z0-9_-][A-Za-z0-9_.-]*|[0-9][0-9/.-]*(?i:in-addr\.arpa)\.?) *= *(.+)")
 _WARNINGS_MAX: Final = 10
@@ -50,7 +50,7 @@ class FileError(NamedTuple):
 
 
 class Loaded(NamedTuple):
-    """The snapshot of all records (:mod:`discovery.naming.static_records`), and the problems with the files.
+    """The snapshot of all records (:mod:`discovery.base.naming.static_records`), and the problems with the files.
 
     Attributes:
         versions: of every path that was tried, from just before it was read.

@@ -13,11 +13,11 @@ from typing import Final
 
 import msgspec
 
-from discovery import limits
-from discovery.naming import private_names
-from discovery.syntax import inputs
-from discovery.system import user_files
-from discovery.system.host import has_address
+from discovery.base import limits
+from discovery.base.naming import private_names
+from discovery.base.syntax import inputs
+from discovery.base.system import user_files
+from discovery.base.system.host import has_address
 
 DNS_PORT: Final = 53
 CNAME_ONLY: Final = "@cname="

@@ -1,7 +1,7 @@
 """Validate the configuration beyond its types: addresses, ids, limits, files and security.
 
 Each rule is a function of the entire configuration. It reports an error through
-:class:`~discovery.config.schema.RawConfig`, which knows the source of each value. This module also fills in the
+:class:`~discovery.base.config.schema.RawConfig`, which knows the source of each value. This module also fills in the
 advertised addresses.
 """
 
@@ -19,10 +19,10 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from discovery import feature_levels, limits, model
-from discovery.access.acl import INHERIT
-from discovery.config import cluster_secret, static_names, upstreams
-from discovery.config.addresses import (
+from discovery.base import feature_levels, limits, model
+from discovery.base.access.acl import INHERIT
+from discovery.base.config import cluster_secret, static_names, upstreams
+from discovery.base.config.addresses import (
     HOST_NAME,
     PEER_RULE,
     WILDCARDS,
@@ -35,17 +35,17 @@ from discovery.config.addresses import (
     split_address,
     split_url,
 )
-from discovery.config.schema import AUTO, OPTIONS, Config, RawConfig, value_of, with_value
-from discovery.errors import ConfigError
-from discovery.naming import environments
-from discovery.naming.zones import is_reverse, is_within
-from discovery.reserved_keys import overlay_blocks
-from discovery.reserved_keys.agents import LOCALITY_RULE, is_locality
-from discovery.security import client_tls, server_tls, tsig_keyfile
-from discovery.syntax import inputs
-from discovery.system import user_files
-from discovery.system.host import label as host_label
-from discovery.validation.address_rules import canonical_host, host_rule
+from discovery.base.config.schema import AUTO, OPTIONS, Config, RawConfig, value_of, with_value
+from discovery.base.credentials import client_tls, server_tls, tsig_keyfile
+from discovery.base.errors import ConfigError
+from discovery.base.naming import environments
+from discovery.base.naming.zones import is_reverse, is_within
+from discovery.base.reserved_keys import overlay_blocks
+from discovery.base.reserved_keys.agents import LOCALITY_RULE, is_locality
+from discovery.base.syntax import inputs
+from discovery.base.system import user_files
+from discovery.base.system.host import label as host_label
+from discovery.base.validation.address_rules import canonical_host, host_rule
 
 CERT_LIFETIME_S_MIN: Final = 5
 CERT_LIFETIME_S_MAX: Final = 3650 * 86400

@@ -11,10 +11,10 @@ from typing import Final
 
 import msgspec
 
-from discovery.security.renewal_scheduler import Renewer
-from discovery.security.server_tls import Credentials, InvalidCertificate, TlsFiles, format_time, load
-from discovery.system.file_changes import POLL_INTERVAL_S, ChangeDetector, Versions, versions
-from discovery.system.tasks import wait_for_event
+from discovery.base.credentials.renewal_scheduler import Renewer
+from discovery.base.credentials.server_tls import Credentials, InvalidCertificate, TlsFiles, format_time, load
+from discovery.base.system.file_changes import POLL_INTERVAL_S, ChangeDetector, Versions, versions
+from discovery.base.system.tasks import wait_for_event
 
 logger: Final = logging.getLogger(__name__)
 WARNING_INTERVAL_S: Final = 24 * 3600.0

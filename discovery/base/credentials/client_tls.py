@@ -15,9 +15,9 @@ import time
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Self
 
-from discovery.security.node_only import refuse_services
-from discovery.security.pem_files import normalized
-from discovery.system import user_files
+from discovery.base.credentials.node_only import refuse_services
+from discovery.base.credentials.pem_files import normalized
+from discovery.base.system import user_files
 
 CA_VARIABLE: Final = "DISCOVERY_CA_FILE"
 CERT_VARIABLE: Final = "DISCOVERY_CERT_FILE"

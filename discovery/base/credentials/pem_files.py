@@ -8,7 +8,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-from discovery.system import syscalls, user_files
+from discovery.base.system import syscalls, user_files
 
 
 @contextlib.contextmanager

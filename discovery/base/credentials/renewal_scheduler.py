@@ -13,8 +13,8 @@ from typing import Final
 
 import msgspec
 
-from discovery.errors import Unavailable
-from discovery.security.renewal_plan import Report, Request
+from discovery.base.credentials.renewal_plan import Report, Request
+from discovery.base.errors import Unavailable
 
 logger: Final = logging.getLogger(__name__)
 POLL_INTERVAL_S: Final = 0.5

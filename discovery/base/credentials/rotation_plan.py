@@ -14,7 +14,7 @@ from typing import Final, Literal
 
 import msgspec
 
-from discovery.errors import Conflict
+from discovery.base.errors import Conflict
 
 Credential = Literal["ca", "secret"]
 Phase = Literal["accept", "use", "drop"]

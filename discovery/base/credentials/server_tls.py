@@ -4,7 +4,7 @@ A node is identified by its certificate: one DNS name in the subject alternative
 case. Wildcards, the common name and IP addresses do not count. The files are validated by an in-memory handshake, as a
 peer would validate them, so that errors are reported on the node that has them. The validity period is checked
 separately: a node with an expired certificate still serves its data, and loads a new one as soon as it appears
-(:mod:`discovery.security.cert_reloader`).
+(:mod:`discovery.base.credentials.cert_reloader`).
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from typing import Any, Final, Literal, NoReturn
 
 import msgspec
 
-from discovery.security.node_only import IS_SERVICE, refuse_services
-from discovery.security.pem_files import in_memory, normalized
-from discovery.system import user_files
+from discovery.base.credentials.node_only import IS_SERVICE, refuse_services
+from discovery.base.credentials.pem_files import in_memory, normalized
+from discovery.base.system import user_files
 
 Part = Literal["cert", "key", "ca"]
 

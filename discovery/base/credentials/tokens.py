@@ -16,11 +16,11 @@ import secrets
 from pathlib import Path
 from typing import Final
 
-from discovery import limits
-from discovery.model import Token
-from discovery.security import LOCAL_TOKEN_FILE
-from discovery.security.client_tls import read_token
-from discovery.system import atomic_file
+from discovery.base import limits
+from discovery.base.credentials import LOCAL_TOKEN_FILE
+from discovery.base.credentials.client_tls import read_token
+from discovery.base.model import Token
+from discovery.base.system import atomic_file
 
 FILE: Final = LOCAL_TOKEN_FILE
 _SECRET_BYTES: Final = 32

@@ -12,8 +12,8 @@ from typing import Final
 
 import msgspec
 
-from discovery import limits
-from discovery.system import user_files
+from discovery.base import limits
+from discovery.base.system import user_files
 
 ALGORITHMS: Final[Mapping[str, str]] = {"hmac-sha256": "sha256", "hmac-sha384": "sha384", "hmac-sha512": "sha512"}
 """The hashlib name of each TSIG algorithm."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import ipaddress
 from typing import Final
 
-from discovery.naming.zones import is_within
+from discovery.base.naming.zones import is_within
 
 SHARED_RANGE: Final = ipaddress.IPv4Network("100.64.0.0/10")
 """RFC 6598. Overlay VPNs and pod networks use it as a private range, but carriers put strangers in it."""

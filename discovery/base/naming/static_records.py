@@ -1,7 +1,7 @@
 """Static DNS records in the form that the supervisor passes to its children. No I/O.
 
-The supervisor parses the hosts files and zone files (:mod:`discovery.config.static_names`) and saves the result as a
-*snapshot*. Its children read only that, so a child that restarts while a file is broken gets the last valid records.
+The supervisor parses the hosts files and zone files (:mod:`discovery.base.config.static_names`) and saves the result as
+a *snapshot*. Its children read only that, so a child that restarts while a file is broken gets the last valid records.
 Children of another version read it too, so fields may only be added.
 """
 

@@ -11,12 +11,12 @@ from typing import Final, Literal
 
 import msgspec
 
-from discovery.access.acl import AccessTarget
-from discovery.errors import FieldError
-from discovery.model import KeyRecord, is_label
-from discovery.reserved_keys import consul_names, core_keys
-from discovery.traffic.hosts import HostNetwork
-from discovery.traffic.selection import Position
+from discovery.base.access.acl import AccessTarget
+from discovery.base.errors import FieldError
+from discovery.base.model import KeyRecord, is_label
+from discovery.base.reserved_keys import catalog_names, core_keys
+from discovery.base.traffic.hosts import HostNetwork
+from discovery.base.traffic.selection import Position
 
 PERMISSION_TARGET: Final = AccessTarget("system", "agents")
 """An edge needs the ``register`` permission on this to be an agent."""
@@ -64,8 +64,8 @@ class AgentInfo(msgspec.Struct, frozen=True, omit_defaults=True):
         locality: ``REGION/ZONE``, ``REGION`` or empty.
         record, boot: the IDs of its host record and of the host's current boot. If both differ from the registered
             ones, the host was replaced. Empty for an agent that keeps no record.
-        ca: the :func:`discovery.access.trust.digest` of the CAs in its host's CA file, or ``unwritable``. Empty for an
-            agent that does not update that file.
+        ca: the :func:`discovery.base.access.trust.digest` of the CAs in its host's CA file, or ``unwritable``. Empty
+            for an agent that does not update that file.
         lock: identifies an edge's data directory during one boot. Only one process can lock that directory, so an equal
             value proves a restart. Empty for a node, and for an edge that sends none.
         network: that of its host.
@@ -78,7 +78,7 @@ class AgentInfo(msgspec.Struct, frozen=True, omit_defaults=True):
     meta: dict[str, str] = {}
     url: str = ""
     version: str = ""
-    datacenter: str = consul_names.DATACENTER
+    datacenter: str = catalog_names.DATACENTER
     locality: str = ""
     record: str = ""
     boot: str = ""
@@ -168,7 +168,7 @@ class StoredSettings(ClusterSettings, frozen=True):
 
     Args:
         edge_keys_chosen: an operator has turned on ``edge_keys``, whose value alone may be a former default.
-        enforces_roles: the projects from before :mod:`discovery.traffic.roles` have their records.
+        enforces_roles: the projects from before :mod:`discovery.base.traffic.roles` have their records.
     """
 
     edge_keys_chosen: bool = False

@@ -13,11 +13,11 @@ import re
 from typing import Final
 from urllib.parse import unquote
 
-from discovery import limits, model
-from discovery.access.acl import EVERYTHING, AccessTarget, Permission
-from discovery.naming import sites
-from discovery.reserved_keys import core_keys
-from discovery.reserved_keys.core_keys import ALIVE, ALL, escape, escape_chars, unescape
+from discovery.base import limits, model
+from discovery.base.access.acl import EVERYTHING, AccessTarget, Permission
+from discovery.base.naming import sites
+from discovery.base.reserved_keys import core_keys
+from discovery.base.reserved_keys.core_keys import ALIVE, ALL, escape, escape_chars, unescape
 
 DATACENTER: Final = "dc1"
 """The default name of the datacenter."""

@@ -11,13 +11,13 @@ from uuid import UUID
 
 import msgspec
 
-from discovery import limits
-from discovery.model import KeyRecord
-from discovery.reserved_keys import consul_names, core_keys
-from discovery.reserved_keys.agents import LIVENESS_CHECK, ClientPlace
-from discovery.reserved_keys.core_keys import decode
-from discovery.traffic import health
-from discovery.traffic.hosts import HostNetwork
+from discovery.base import limits
+from discovery.base.model import KeyRecord
+from discovery.base.reserved_keys import catalog_names, core_keys
+from discovery.base.reserved_keys.agents import LIVENESS_CHECK, ClientPlace
+from discovery.base.reserved_keys.core_keys import decode
+from discovery.base.traffic import health
+from discovery.base.traffic.hosts import HostNetwork
 
 Status = health.CheckStatus
 STATUSES: Final = health.CHECK_STATUSES
@@ -43,7 +43,7 @@ class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         left: the agent was removed. Its node lasts as long as it has services of remote clients.
         external: ``catalog/register`` created it at feature level 8.
         locality: in Consul's JSON form.
-        record, boot, ca, lock, network: as in :class:`discovery.reserved_keys.agents.AgentInfo`.
+        record, boot, ca, lock, network: as in :class:`discovery.base.reserved_keys.agents.AgentInfo`.
         create, modify: the revisions of the key, filled in by :func:`read`.
     """
 
@@ -77,7 +77,7 @@ class ServiceRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         tagged_addresses: in Consul's JSON form.
         inherits_address: the registration had no address, so the instance follows that of its node.
         local: a local client of the agent registered it, so it fails with the agent's liveness check.
-        origin: the host of the client that registered it (:attr:`discovery.reserved_keys.agents.Caller.origin`).
+        origin: the host of the client that registered it (:attr:`discovery.base.reserved_keys.agents.Caller.origin`).
         instance: the instance ID, if it differs from the one that follows from the node and the ID.
         file_agent: the agent whose files define the service; empty if a client registered it.
         extra: ``Ports``, ``SocketPath`` and ``Locality``, in Consul's JSON form.
@@ -256,7 +256,7 @@ def read[Versioned: (NodeRecord, CheckRecord, SessionRecord)](
 
 def instance_of(record: ServiceRecord) -> str:
     """Return the instance ID of a service."""
-    return record.instance or consul_names.instance_id(record.node, record.id)
+    return record.instance or catalog_names.instance_id(record.node, record.id)
 
 
 def service_pointer(record: ServiceRecord) -> bytes:
@@ -267,7 +267,7 @@ def service_pointer(record: ServiceRecord) -> bytes:
 def pointer_target(id_key: str, pointer: KeyRecord) -> tuple[str, str]:
     """Return the label and the instance ID that a key in the index of service IDs points to."""
     label, _, instance = pointer.value.decode("utf-8", "replace").partition("/")
-    return label, instance or core_keys.unescape(id_key.removeprefix(consul_names.SERVICE_IDS))
+    return label, instance or core_keys.unescape(id_key.removeprefix(catalog_names.SERVICE_IDS))
 
 
 def service_by_id(get: Callable[[str], KeyRecord | None], id_key: str) -> ServiceRecord | None:
@@ -276,13 +276,13 @@ def service_by_id(get: Callable[[str], KeyRecord | None], id_key: str) -> Servic
     if pointer is None:
         return None
     label, instance = pointer_target(id_key, pointer)
-    record = service_at(label, instance, get(core_keys.key(consul_names.SERVICES, label, instance)))
-    return record if record is not None and consul_names.service_id_key(record.node, record.id) == id_key else None
+    record = service_at(label, instance, get(core_keys.key(catalog_names.SERVICES, label, instance)))
+    return record if record is not None and catalog_names.service_id_key(record.node, record.id) == id_key else None
 
 
 def find_service(get: Callable[[str], KeyRecord | None], node: str, id: str) -> ServiceRecord | None:
     """Find a service by its node and ID. ``get`` reads a key."""
-    record = service_by_id(get, consul_names.service_id_key(node, id))
+    record = service_by_id(get, catalog_names.service_id_key(node, id))
     return record if record is not None and (record.node, record.id) == (node, id) else None
 
 
@@ -293,7 +293,7 @@ def find_node(get: Callable[[str], KeyRecord | None], name: str) -> NodeRecord |
 
 def check_by_id(get: Callable[[str], KeyRecord | None], node: str, id: str) -> CheckRecord | None:
     """Find a check by its node and ID, without its latest output. ``get`` reads a key."""
-    pointer = get(core_keys.key(consul_names.CHECK_IDS, node, id))
+    pointer = get(core_keys.key(catalog_names.CHECK_IDS, node, id))
     if pointer is None:
         return None
     key = pointer.value.decode("utf-8", "replace")
@@ -351,7 +351,7 @@ def service_at(label: str, instance: str, stored: KeyRecord | None) -> ServiceRe
 
 def key_of(check: CheckRecord) -> str:
     """Return the key of a check."""
-    return core_keys.key(consul_names.CHECKS, check.label, check.instance, check.id)
+    return core_keys.key(catalog_names.CHECKS, check.label, check.instance, check.id)
 
 
 def check_at(key: str, stored: KeyRecord | None, output: KeyRecord | None = None) -> CheckRecord | None:
@@ -367,7 +367,7 @@ def check_at(key: str, stored: KeyRecord | None, output: KeyRecord | None = None
 def session_at(key: str, stored: KeyRecord | None) -> SessionRecord | None:
     """Decode a session; ``None`` if it is absent, invalid or belongs to another key."""
     session = None if stored is None else read(stored, SessionRecord)
-    return session if session is not None and core_keys.key(consul_names.SESSIONS, session.id) == key else None
+    return session if session is not None and core_keys.key(catalog_names.SESSIONS, session.id) == key else None
 
 
 def liveness_check(node: str, *, alive: bool, kind: str = LIVENESS) -> CheckRecord:

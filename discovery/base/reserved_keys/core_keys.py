@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-from discovery.traffic.holds import NO_INTENT, Intent
+from discovery.base.traffic.holds import NO_INTENT, Intent
 
 ALL: Final = "consul/"  # the folder of these keys, and of all that the Consul API writes
 CONSUL_KV: Final = "consul/kv/"  # the key-value data of Consul clients, which is theirs and not the core's

@@ -10,16 +10,16 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from discovery import feature_levels
-from discovery.model import KeyRecord
-from discovery.reserved_keys import consul_names, core_keys, own_keys, sync_keys
-from discovery.reserved_keys.agents import stored_flags, stored_settings
+from discovery.base import feature_levels
+from discovery.base.model import KeyRecord
+from discovery.base.reserved_keys import catalog_names, core_keys, own_keys, sync_keys
+from discovery.base.reserved_keys.agents import stored_flags, stored_settings
 
 Lookup = Callable[[str], KeyRecord | None]
 """Returns the record of a key in a state."""
 
 MARKER: Final = core_keys.WITHHELD
-_PRIVATE: Final = (consul_names.LOCKS, consul_names.DELAYS)  # locks name keys
+_PRIVATE: Final = (catalog_names.LOCKS, catalog_names.DELAYS)  # locks name keys
 _SYNC_PARTS: Final = (
     sync_keys.LEASE, sync_keys.REPLICA, sync_keys.CONNECTED, sync_keys.STALE, sync_keys.SOURCE, sync_keys.CLAIM
 )  # fmt: skip

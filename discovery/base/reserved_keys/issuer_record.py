@@ -10,8 +10,8 @@ class Issuer(msgspec.Struct, frozen=True):
 
     Args:
         issuer: the claim ``iss`` of its JWTs.
-        keys: see :func:`discovery.api.login.jwts.public_keys`. With ``keys_url``, they are the last ones that a node
-            fetched.
+        keys: see :func:`discovery.integrations.login.jwts.public_keys`. With ``keys_url``, they are the last ones that
+            a node fetched.
     """
 
     name: str

@@ -10,7 +10,7 @@ from typing import Final
 
 import msgspec
 
-from discovery.model import KeyRecord
+from discovery.base.model import KeyRecord
 
 
 class _Header(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from discovery.model import Instance, Mirror
-from discovery.naming import sites
-from discovery.reserved_keys import consul_names
-from discovery.reserved_keys.agents import LIVENESS_CHECK
-from discovery.reserved_keys.consul_records import LIVENESS_OUTPUT, MAINTENANCE, CheckRecord, NodeRecord, Status
+from discovery.base.model import Instance, Mirror
+from discovery.base.naming import sites
+from discovery.base.reserved_keys import catalog_names
+from discovery.base.reserved_keys.agents import LIVENESS_CHECK
+from discovery.base.reserved_keys.catalog_records import LIVENESS_OUTPUT, MAINTENANCE, CheckRecord, NodeRecord, Status
 
 UNKNOWN: Final = Mirror("")
 """The origin of an instance that a client wrote into a mirror namespace by hand."""
@@ -58,7 +58,7 @@ def node_name(spec: Instance) -> str:
         return spec.mirror.node
     site = sites.split(spec.namespace)[1]
     host = spec.host.removesuffix(f".{site}") if site else spec.host  # the sync of a site appends its name
-    return host or consul_names.CLUSTER_NODE
+    return host or catalog_names.CLUSTER_NODE
 
 
 def node(spec: Instance) -> MirroredNode:
@@ -73,8 +73,8 @@ def service_name(spec: Instance) -> str:
     """Return the service name as the source spells it."""
     if spec.mirror is not None and spec.mirror.name:
         return spec.mirror.name
-    name = dict(spec.meta).get(consul_names.SPELLING_META) if spec.meta else None
-    return name if name and consul_names.label(name) == spec.service else spec.service
+    name = dict(spec.meta).get(catalog_names.SPELLING_META) if spec.meta else None
+    return name if name and catalog_names.label(name) == spec.service else spec.service
 
 
 def service_id(spec: Instance) -> str:

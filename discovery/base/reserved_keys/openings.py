@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from discovery.model import is_name
-from discovery.traffic.projects import EVERY, Opening
+from discovery.base.model import is_name
+from discovery.base.traffic.projects import EVERY, Opening
 
 PREFIX: Final = "consul/opening/"  # TARGET/CALLER
 TARGET_RULE: Final = "must be PROJECT, SERVICE.PROJECT or *"

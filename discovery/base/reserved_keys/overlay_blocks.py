@@ -15,10 +15,10 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from discovery import limits
-from discovery.errors import Conflict
-from discovery.reserved_keys import core_keys
-from discovery.traffic.projects import GroupAddress, Opening
+from discovery.base import limits
+from discovery.base.errors import Conflict
+from discovery.base.reserved_keys import core_keys
+from discovery.base.traffic.projects import GroupAddress, Opening
 
 KEY: Final = "consul/overlay"
 DEFAULT_RANGE: Final = "10.210.0.0/16"

@@ -15,11 +15,11 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from discovery import feature_levels, model
-from discovery.access import host_tokens
-from discovery.reserved_keys import (
-    consul_names,
-    consul_records,
+from discovery.base import feature_levels, model
+from discovery.base.access import host_tokens
+from discovery.base.reserved_keys import (
+    catalog_names,
+    catalog_records,
     core_keys,
     openings,
     overlay_blocks,
@@ -27,12 +27,12 @@ from discovery.reserved_keys import (
     service_addresses,
     sync_keys,
 )
-from discovery.reserved_keys.agents import StoredSettings
-from discovery.reserved_keys.core_keys import decode
-from discovery.reserved_keys.issuer_record import Issuer
-from discovery.reserved_keys.issuer_rules import protects_nothing
-from discovery.traffic.holds import Intent
-from discovery.traffic.roles import Project
+from discovery.base.reserved_keys.agents import StoredSettings
+from discovery.base.reserved_keys.core_keys import decode
+from discovery.base.reserved_keys.issuer_record import Issuer
+from discovery.base.reserved_keys.issuer_rules import protects_nothing
+from discovery.base.traffic.holds import Intent
+from discovery.base.traffic.roles import Project
 
 _DIGITS_MAX: Final = 14  # of a Unix time in milliseconds
 
@@ -47,7 +47,7 @@ class Entry(NamedTuple):
         prefix: has at most two segments. Without a final slash, it is the name of a single key.
         content: what the keys hold, for messages.
         command: the command that changes them, if there is one.
-        has_agent_records: some of the keys are those of :mod:`discovery.store.tables.agent_records`.
+        has_agent_records: some of the keys are those of :mod:`discovery.cluster.store.tables.agent_records`.
         is_audited: the audit trail records every change, as for the keys of users.
         level: below this feature level, ``apply`` takes the keys for those of users.
     """
@@ -134,20 +134,20 @@ def _is_opening(key: str, value: bytes) -> bool:
     return openings.of_key(key) is not None and not value
 
 
-def _is_key_of_node(key: str, node: consul_records.NodeRecord) -> bool:
+def _is_key_of_node(key: str, node: catalog_records.NodeRecord) -> bool:
     return key == core_keys.key(core_keys.NODES, node.name)
 
 
-def _is_key_of_service(key: str, service: consul_records.ServiceRecord) -> bool:
-    return key == core_keys.key(consul_names.SERVICES, service.label, consul_records.instance_of(service))
+def _is_key_of_service(key: str, service: catalog_records.ServiceRecord) -> bool:
+    return key == core_keys.key(catalog_names.SERVICES, service.label, catalog_records.instance_of(service))
 
 
-def _is_key_of_check(key: str, check: consul_records.CheckRecord) -> bool:
-    return key == consul_records.key_of(check)
+def _is_key_of_check(key: str, check: catalog_records.CheckRecord) -> bool:
+    return key == catalog_records.key_of(check)
 
 
-def _is_key_of_session(key: str, session: consul_records.SessionRecord) -> bool:
-    return key == core_keys.key(consul_names.SESSIONS, session.id)
+def _is_key_of_session(key: str, session: catalog_records.SessionRecord) -> bool:
+    return key == core_keys.key(catalog_names.SESSIONS, session.id)
 
 
 def _points_to_service(key: str, value: bytes) -> bool:
@@ -155,7 +155,7 @@ def _points_to_service(key: str, value: bytes) -> bool:
 
 
 def _points_to_check(key: str, value: bytes) -> bool:
-    return value.startswith(consul_names.CHECKS.encode())
+    return value.startswith(catalog_names.CHECKS.encode())
 
 
 def _is_former_owner(key: str, value: bytes) -> bool:
@@ -163,7 +163,7 @@ def _is_former_owner(key: str, value: bytes) -> bool:
 
 
 def _is_status(key: str, value: bytes) -> bool:
-    return value.decode(errors="replace") in consul_records.STATUSES
+    return value.decode(errors="replace") in catalog_records.STATUSES
 
 
 def _is_sync_record(key: str, value: bytes) -> bool:
@@ -199,26 +199,26 @@ TABLE: Final = (
     ),
     Entry(project_keys.PREFIX, "a Compose project", _record(Project), "project", level=feature_levels.ACTIVE_HOSTS),
     # The catalog of agents and Consul clients
-    Entry(core_keys.NODES, "a node", _record(consul_records.NodeRecord, _is_key_of_node), has_agent_records=True),
-    Entry(consul_names.SERVICES, "a Consul service", _record(consul_records.ServiceRecord, _is_key_of_service)),
-    Entry(consul_names.SERVICE_IDS, "the index of Consul services", _points_to_service),
+    Entry(core_keys.NODES, "a node", _record(catalog_records.NodeRecord, _is_key_of_node), has_agent_records=True),
+    Entry(catalog_names.SERVICES, "a Consul service", _record(catalog_records.ServiceRecord, _is_key_of_service)),
+    Entry(catalog_names.SERVICE_IDS, "the index of Consul services", _points_to_service),
     Entry(
-        consul_names.CHECKS, "a check", _record(consul_records.CheckRecord, _is_key_of_check), has_agent_records=True
+        catalog_names.CHECKS, "a check", _record(catalog_records.CheckRecord, _is_key_of_check), has_agent_records=True
     ),
-    Entry(consul_names.CHECK_IDS, "the index of checks", _points_to_check, has_agent_records=True),
-    Entry(consul_names.OUTPUTS, "the output of a check", _any, has_agent_records=True),
+    Entry(catalog_names.CHECK_IDS, "the index of checks", _points_to_check, has_agent_records=True),
+    Entry(catalog_names.OUTPUTS, "the output of a check", _any, has_agent_records=True),
     Entry(core_keys.ALIVE, "the lease of a check", _is_empty, has_agent_records=True),
-    Entry(consul_names.INHERITED, "the status of a mirrored check", _is_status),
-    Entry(consul_names.OWNERS, "the owner of a Consul ID", _record(consul_records.Owner)),
-    Entry(consul_names.FORMER_OWNERS, "the former owner of a Consul ID", _is_former_owner),
+    Entry(catalog_names.INHERITED, "the status of a mirrored check", _is_status),
+    Entry(catalog_names.OWNERS, "the owner of a Consul ID", _record(catalog_records.Owner)),
+    Entry(catalog_names.FORMER_OWNERS, "the former owner of a Consul ID", _is_former_owner),
     # The rest of the Consul API
-    Entry(consul_names.SESSIONS, "a Consul session", _record(consul_records.SessionRecord, _is_key_of_session)),
-    Entry(consul_names.LOCKS, "a Consul lock", _record(consul_records.LockRecord)),
-    Entry(consul_names.DELAYS, "the delay of a Consul lock", _is_number),
-    Entry(consul_names.EVENTS, "a Consul event", _record(consul_records.EventRecord)),
-    Entry(consul_names.EVENT_AGENTS, "the recipients of a Consul event", _any),
-    Entry(consul_names.QUERIES, "a prepared query", _record(consul_records.QueryRecord)),
-    Entry(consul_names.QUERY_GUARD, "the guard of the prepared queries", _any),
+    Entry(catalog_names.SESSIONS, "a Consul session", _record(catalog_records.SessionRecord, _is_key_of_session)),
+    Entry(catalog_names.LOCKS, "a Consul lock", _record(catalog_records.LockRecord)),
+    Entry(catalog_names.DELAYS, "the delay of a Consul lock", _is_number),
+    Entry(catalog_names.EVENTS, "a Consul event", _record(catalog_records.EventRecord)),
+    Entry(catalog_names.EVENT_AGENTS, "the recipients of a Consul event", _any),
+    Entry(catalog_names.QUERIES, "a prepared query", _record(catalog_records.QueryRecord)),
+    Entry(catalog_names.QUERY_GUARD, "the guard of the prepared queries", _any),
     # Syncs
     _sync(sync_keys.CLUSTER),
     _sync("consul"),

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from discovery.model import KeyRecord
-from discovery.reserved_keys import core_keys
-from discovery.traffic.roles import Project
+from discovery.base.model import KeyRecord
+from discovery.base.reserved_keys import core_keys
+from discovery.base.traffic.roles import Project
 
 PREFIX: Final = "consul/project/"  # NAMESPACE, which includes the environment
 

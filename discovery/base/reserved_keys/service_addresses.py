@@ -17,12 +17,12 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from discovery import limits
-from discovery.model import KeyRecord, is_name
-from discovery.reserved_keys import overlay_blocks
-from discovery.reserved_keys.overlay_blocks import Table
-from discovery.syntax import inputs
-from discovery.traffic.reach import block_of
+from discovery.base import limits
+from discovery.base.model import KeyRecord, is_name
+from discovery.base.reserved_keys import overlay_blocks
+from discovery.base.reserved_keys.overlay_blocks import Table
+from discovery.base.syntax import inputs
+from discovery.base.traffic.reach import block_of
 
 PREFIX: Final = "consul/address/"
 _RELEASED: Final = f"{PREFIX}-/"  # no namespace has this name
@@ -35,8 +35,8 @@ class AddressRecord(msgspec.Struct, frozen=True, omit_defaults=True):
 
     Args:
         revision: that of the state in which it was allocated. Later allocations have higher ones.
-        obstacle: why DNS does not answer with it (:data:`discovery.traffic.balancing.Reason`), or empty. Hosts go on
-            balancing it for the callers that have it.
+        obstacle: why DNS does not answer with it (:data:`discovery.base.traffic.balancing.Reason`), or empty. Hosts go
+            on balancing it for the callers that have it.
         unused_s: the Unix time since which its service has not needed it, or at which it was released. 0 while in use.
     """
 

@@ -24,9 +24,9 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 
-from discovery import limits, model
-from discovery.naming import sites
-from discovery.reserved_keys.core_keys import decode
+from discovery.base import limits, model
+from discovery.base.naming import sites
+from discovery.base.reserved_keys.core_keys import decode
 
 ALL: Final = "sync/"
 KUBERNETES: Final = "kubernetes"

@@ -8,9 +8,9 @@ import re
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from discovery.access import join_token
-from discovery.errors import InvalidInput
-from discovery.reserved_keys import sync_keys
+from discovery.base.access import join_token
+from discovery.base.errors import InvalidInput
+from discovery.base.reserved_keys import sync_keys
 
 NAME_PREFIX: Final = "sync-"
 CHART_NAME: Final = "chart-sync"

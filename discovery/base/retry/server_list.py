@@ -27,8 +27,8 @@ from dataclasses import dataclass, replace
 from typing import Any, Final, Protocol
 from urllib.parse import urlsplit
 
-from discovery import limits
-from discovery.syntax import inputs
+from discovery.base import limits
+from discovery.base.syntax import inputs
 
 HEADER: Final = "X-Registry-Members"
 EXTERNAL: Final = "external="

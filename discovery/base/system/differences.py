@@ -8,7 +8,7 @@ from __future__ import annotations
 import msgspec
 from msgspec.structs import asdict, replace
 
-from discovery.mappings import changed_keys
+from discovery.base.mappings import changed_keys
 
 
 class Difference[T: msgspec.Struct](msgspec.Struct, frozen=True, array_like=True):

@@ -14,8 +14,8 @@ from typing import Any, Final
 
 import dnslib
 
-from discovery.system import netlink, process
-from discovery.traffic.name_servers import NameServer, of_agents
+from discovery.base.system import netlink, process
+from discovery.base.traffic.name_servers import NameServer, of_agents
 
 ATTEMPTS: Final = 6  # within the timeout, so that packet loss is not taken for a failure
 ASK_TIMEOUT_S: Final = 1.0

@@ -11,7 +11,7 @@ import os
 from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 
-from discovery.system.user_files import UserPath
+from discovery.base.system.user_files import UserPath
 
 POLL_INTERVAL_S: Final = 2.0
 SHRUNK_POLLS: Final = 5

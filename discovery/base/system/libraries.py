@@ -14,7 +14,7 @@ def import_aiohttp() -> None:
     """Import aiohttp without the system's CA certificates.
 
     On import, aiohttp parses the system's CA file into its default TLS context, which takes 2 MiB. A node or an edge
-    never uses that context: it passes its own (:mod:`discovery.security.client_tls`) with every HTTPS request.
+    never uses that context: it passes its own (:mod:`discovery.base.credentials.client_tls`) with every HTTPS request.
     """
     previous = os.environ.get(_VARIABLE)
     os.environ[_VARIABLE] = os.devnull

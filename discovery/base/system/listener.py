@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping
 
 from aiohttp import web
 
-from discovery.syntax import inputs
+from discovery.base.syntax import inputs
 
 type Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 

@@ -14,7 +14,7 @@ from collections.abc import Collection, Iterator, Sequence
 from functools import lru_cache
 from typing import Final
 
-from discovery.system import netlink
+from discovery.base.system import netlink
 
 Endpoint = tuple[str, int]
 """An IP address in canonical form, and a TCP port."""

@@ -14,7 +14,7 @@ import struct
 import time
 from typing import Final
 
-from discovery.system import syscalls
+from discovery.base.system import syscalls
 
 INTERVAL_S: Final = 1.0  # how often a child updates its timestamp
 _NAME: Final = "pulses"  # the same in all releases, as is the layout of the page

@@ -14,7 +14,7 @@ import sys
 from datetime import UTC, datetime
 from typing import Any, Final, TextIO
 
-from discovery.text import printable
+from discovery.base.text import printable
 
 logger: Final = logging.getLogger(__name__)
 

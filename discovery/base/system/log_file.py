@@ -13,7 +13,7 @@ import os
 from pathlib import Path
 from typing import Final
 
-from discovery import limits
+from discovery.base import limits
 
 logger: Final = logging.getLogger("discovery.supervisor")
 

@@ -12,9 +12,9 @@ from collections.abc import Callable, Sequence
 from ipaddress import ip_address, ip_interface
 from typing import Final, NamedTuple
 
-from discovery.syntax.inputs import InvalidValue
-from discovery.system import netlink
-from discovery.text import brief
+from discovery.base.syntax.inputs import InvalidValue
+from discovery.base.system import netlink
+from discovery.base.text import brief
 
 PREFIX: Final = "interface:"
 _WORD: Final = re.compile(r"[A-Za-z][\w-]{0,14}(\.\d{1,4})?", re.ASCII)  # the suffix is that of a VLAN

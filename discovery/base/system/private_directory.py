@@ -11,8 +11,8 @@ import time
 from pathlib import Path
 from typing import Final
 
-from discovery.errors import ConfigError
-from discovery.system.process import PrivateDirectory
+from discovery.base.errors import ConfigError
+from discovery.base.system.process import PrivateDirectory
 
 DIRECTORY_PREFIX: Final = "discovery-feed-"
 BASE_BYTES_MAX: Final = 107 - len("/discovery-feed-xxxxxxxx/feed")  # longest parent path; see create

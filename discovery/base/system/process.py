@@ -14,7 +14,7 @@ import time
 from collections.abc import Collection, Iterator
 from typing import Final, NamedTuple
 
-from discovery.errors import ConfigError
+from discovery.base.errors import ConfigError
 
 KERNEL_MIN: Final = (5, 4)
 OPEN_FILES_WANTED: Final = 65_536
@@ -148,7 +148,7 @@ def raise_file_limit() -> int:
 
 
 class PrivateDirectory(NamedTuple):
-    """A directory from :func:`discovery.system.private_directory.create`, and the descriptor that holds its lock."""
+    """A directory from ``system.private_directory.create``, and the descriptor that holds its lock."""
 
     fd: int
     path: str

@@ -15,8 +15,8 @@ import time
 from collections.abc import Iterator
 from typing import Final
 
-from discovery import limits
-from discovery.conditions import Condition
+from discovery.base import limits
+from discovery.base.conditions import Condition
 
 logger: Final = logging.getLogger(__name__)
 

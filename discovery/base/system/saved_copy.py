@@ -6,8 +6,8 @@ import asyncio
 import contextlib
 from typing import Final
 
-from discovery.conditions import Condition, unsaved
-from discovery.system.state_file import StateFile
+from discovery.base.conditions import Condition, unsaved
+from discovery.base.system.state_file import StateFile
 
 RETRY_S: Final = 1.0
 

@@ -7,8 +7,8 @@ import time
 from ipaddress import ip_address
 from typing import Final
 
-from discovery.naming.private_names import SHARED_RANGE
-from discovery.system import netlink
+from discovery.base.naming.private_names import SHARED_RANGE
+from discovery.base.system import netlink
 
 _CACHE_S: Final = 5
 

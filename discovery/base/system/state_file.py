@@ -8,7 +8,7 @@ from pathlib import Path
 
 import msgspec
 
-from discovery.system import atomic_file
+from discovery.base.system import atomic_file
 
 
 class StateFile[T]:

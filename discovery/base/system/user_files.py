@@ -18,8 +18,8 @@ from typing import Any, Final
 
 import webencodings
 
-from discovery import limits
-from discovery.syntax import inputs
+from discovery.base import limits
+from discovery.base.syntax import inputs
 
 STDIN: Final = "-"
 BLOCK_BYTES: Final = 256 * 1024

@@ -16,10 +16,10 @@ from collections.abc import Iterable, Iterator, Sequence
 from fractions import Fraction
 from typing import Final, Literal, NamedTuple
 
-from discovery import limits
-from discovery.model import DRILL_NAMESPACE, OWN_SERVICE, Instance, Policy, Service, host_name
-from discovery.traffic import container_meta, marks, projects, reach, selection
-from discovery.traffic.selection import Position
+from discovery.base import limits
+from discovery.base.model import DRILL_NAMESPACE, OWN_SERVICE, Instance, Policy, Service, host_name
+from discovery.base.traffic import container_meta, marks, projects, reach, selection
+from discovery.base.traffic.selection import Position
 
 Reason = Literal[
     "off", "namespace", "type", "host_name", "ipv6", "networks", "no_ports", "no_cluster_address", "local_address"

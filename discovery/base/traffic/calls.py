@@ -12,7 +12,7 @@ from typing import Final, Literal
 import msgspec
 from msgspec.structs import replace
 
-from discovery import limits
+from discovery.base import limits
 
 OTHER_PORTS: Final = "other"
 """Stands for the ports of a caller that has used too many of one service, as a scanner does, and for 0."""
@@ -22,7 +22,7 @@ HEADER: Final = "X-Registry-Calls"
 Reason = Literal["private", "other_network", "port_not_open", "no_instance", "closed"]
 """Why a call was refused.
 
-- ``private``, ``other_network``: as in :data:`discovery.traffic.projects.Verdict`.
+- ``private``, ``other_network``: as in :data:`discovery.base.traffic.projects.Verdict`.
 - ``port_not_open``: the service has instances, but the port is open at none.
 - ``no_instance``: the address leads nowhere for this caller.
 - ``closed``: the call has arrived, but nothing listens.

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from discovery.model import Instance
-from discovery.traffic.health import hold_of
+from discovery.base.model import Instance
+from discovery.base.traffic.health import hold_of
 
 
 def after_registration(spec: Instance, old: Instance | None, *, asks_for_status: bool) -> Instance:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Final, Literal
 
-from discovery.traffic import reach
+from discovery.base.traffic import reach
 
 UNMAPPED: Final = "container.unmapped"
 """The key of the reason why a container on a host with the overlay has no cluster address."""

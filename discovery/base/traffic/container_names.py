@@ -6,10 +6,10 @@ import re
 from collections.abc import Iterable, Sequence, Set
 from typing import Final, NamedTuple
 
-from discovery.model import CONTAINER_NAME, Instance
-from discovery.naming import environments
-from discovery.traffic import reach
-from discovery.traffic.projects import CallerGroup, ContainerService
+from discovery.base.model import CONTAINER_NAME, Instance
+from discovery.base.naming import environments
+from discovery.base.traffic import reach
+from discovery.base.traffic.projects import CallerGroup, ContainerService
 
 NO_PROJECT: Final = CallerGroup("")
 """Stands for the group of a caller outside the projects."""

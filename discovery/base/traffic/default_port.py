@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from discovery import limits
-from discovery.model import Instance, Port, is_port_name
+from discovery.base import limits
+from discovery.base.model import Instance, Port, is_port_name
 
 PREFERRED_NAME: Final = "http"
 

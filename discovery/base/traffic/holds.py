@@ -11,9 +11,9 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from discovery import limits
-from discovery.model import OWN_SERVICE, Declared, HoldKind, Instance, Status
-from discovery.traffic import meta_keys
+from discovery.base import limits
+from discovery.base.model import OWN_SERVICE, Declared, HoldKind, Instance, Status
+from discovery.base.traffic import meta_keys
 
 STATUS_OF: Final[dict[HoldKind, Status]] = {
     "host_maintenance": "maintenance",

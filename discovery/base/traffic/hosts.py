@@ -14,13 +14,13 @@ from typing import Final, Literal, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from discovery import limits
-from discovery.model import Instance, InstanceRecord
-from discovery.naming import sites
-from discovery.traffic import marks, reach
-from discovery.traffic.container_names import ContainerNames
-from discovery.traffic.projects import CallerGroup, ContainerService, GroupAddress
-from discovery.traffic.reach import Viewpoint, block_of
+from discovery.base import limits
+from discovery.base.model import Instance, InstanceRecord
+from discovery.base.naming import sites
+from discovery.base.traffic import marks, reach
+from discovery.base.traffic.container_names import ContainerNames
+from discovery.base.traffic.projects import CallerGroup, ContainerService, GroupAddress
+from discovery.base.traffic.reach import Viewpoint, block_of
 
 OVERLAY_INTERFACE: Final = "discovery0"
 """A host has the overlay while this interface has an IPv4 address."""

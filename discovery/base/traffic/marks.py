@@ -1,7 +1,7 @@
 """Marks, which make an instance *suspect*: its host acknowledges no packet, or its port fails. No I/O.
 
-A mark is only an input of :mod:`discovery.traffic.selection`. It is not part of what a client registers, so code that
-compares a stored instance with a registration must compare its :func:`unmarked` form.
+A mark is only an input of :mod:`discovery.base.traffic.selection`. It is not part of what a client registers, so code
+that compares a stored instance with a registration must compare its :func:`unmarked` form.
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery.model import OWN_SERVICE, Instance, PortFinding, Service, Suspicion
-from discovery.traffic.reach import CLUSTER_ADDRESS
+from discovery.base.model import OWN_SERVICE, Instance, PortFinding, Service, Suspicion
+from discovery.base.traffic.reach import CLUSTER_ADDRESS
 
 REASONS: Final[Mapping[Suspicion, str]] = {
     "host": "its host does not respond",

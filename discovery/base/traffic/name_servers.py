@@ -6,7 +6,7 @@ import ipaddress
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from typing import Any, NamedTuple
 
-from discovery.syntax import inputs
+from discovery.base.syntax import inputs
 
 
 class NameServer(NamedTuple):

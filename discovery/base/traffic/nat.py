@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from discovery import limits
-from discovery.conditions import Condition
-from discovery.traffic import reach
-from discovery.traffic.hosts import HostNetwork
+from discovery.base import limits
+from discovery.base.conditions import Condition
+from discovery.base.traffic import reach
+from discovery.base.traffic.hosts import HostNetwork
 
 CONDITION: Final = "behind_nat"
 SILENT_TUNNEL: Final = "gets no response through the overlay's tunnel"

@@ -14,8 +14,8 @@ import zlib
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-from discovery import limits
-from discovery.model import Instance
+from discovery.base import limits
+from discovery.base.model import Instance
 
 _SUBNET_PREFIX: Final = "subnet-"
 _MAPPED: Final = bytes(10) + b"\xff\xff"  # the prefix of IPv4-mapped addresses (RFC 4291 section 2.5.5.2)

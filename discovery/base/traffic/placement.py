@@ -11,7 +11,7 @@ from typing import Protocol
 
 from msgspec.structs import replace
 
-from discovery.model import OWN_SERVICE, Instance, is_label
+from discovery.base.model import OWN_SERVICE, Instance, is_label
 
 
 class Agents(Protocol):

@@ -11,8 +11,8 @@ from typing import Final, Literal
 
 import msgspec
 
-from discovery import limits
-from discovery.model import Instance
+from discovery.base import limits
+from discovery.base.model import Instance
 
 EVERY: Final = "*"
 """Stands for all projects, or for all callers."""

@@ -16,8 +16,8 @@ from collections.abc import Collection, Mapping
 from functools import lru_cache
 from typing import Final, Literal, NamedTuple
 
-from discovery import limits
-from discovery.syntax import inputs
+from discovery.base import limits
+from discovery.base.syntax import inputs
 
 CONTAINER_ID: Final = "container.id"
 """The key of the metadata that marks an instance as a container."""

@@ -10,7 +10,7 @@ from typing import Literal
 
 import msgspec
 
-from discovery.model import REPLICATED
+from discovery.base.model import REPLICATED
 
 Role = Literal["active", "inactive", "waiting", "apart"]
 """What a host does with its containers of a service.

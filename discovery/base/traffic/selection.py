@@ -32,8 +32,8 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence, Set
 from typing import Final, Literal, NamedTuple, Protocol
 
-from discovery import limits
-from discovery.naming import sites
+from discovery.base import limits
+from discovery.base.naming import sites
 
 Tier = Literal["host", "zone", "region"]
 TIERS: Final[tuple[Tier, ...]] = ("host", "zone", "region")
@@ -44,7 +44,7 @@ KEEP_ALL_PPM: Final = 1_000_000
 
 
 class Rules(Protocol):
-    """A selection policy, as in :class:`discovery.model.Policy`."""
+    """A selection policy, as in :class:`discovery.base.model.Policy`."""
 
     @property
     def prefer(self) -> Sequence[str]:
@@ -103,7 +103,7 @@ class Candidate(Protocol):
 
     @property
     def suspect(self) -> str:
-        """Why it is suspect (:data:`discovery.model.Suspicion`), or an empty string."""
+        """Why it is suspect (:data:`discovery.base.model.Suspicion`), or an empty string."""
 
 
 class Position(NamedTuple):

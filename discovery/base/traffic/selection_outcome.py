@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from discovery.traffic import selection
-from discovery.traffic.selection import Candidate, Decision, Group, Position, Profile, RuleName, Rules
+from discovery.base.traffic import selection
+from discovery.base.traffic.selection import Candidate, Decision, Group, Position, Profile, RuleName, Rules
 
 
 class Outcome(NamedTuple):

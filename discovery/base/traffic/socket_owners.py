@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, Literal
 
-from discovery.model import InstanceRecord
+from discovery.base.model import InstanceRecord
 
 Family = Literal["ipv4", "ipv6", "all"]
 FAMILIES: Final[tuple[Family, ...]] = ("ipv4", "ipv6", "all")

@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from discovery.traffic import container_meta, reach
+from discovery.base.traffic import container_meta, reach
 
 PATH: Final = "/api/v1/traefik"
 ENABLED: Final = "container.traefik"

@@ -6,11 +6,11 @@ import re
 from ipaddress import AddressValueError, IPv6Address
 from typing import Final
 
-from discovery import limits
-from discovery.errors import FieldError
-from discovery.model import is_host_name
-from discovery.syntax.inputs import IPV4
-from discovery.validation.field_errors import check_count, field_error
+from discovery.base import limits
+from discovery.base.errors import FieldError
+from discovery.base.model import is_host_name
+from discovery.base.syntax.inputs import IPV4
+from discovery.base.validation.field_errors import check_count, field_error
 
 HOST_NAME_CHARS_MAX: Final = 253  # RFC 1035 section 2.3.4: 255 octets on the wire
 ADDRESS_RULE: Final = "must be an IPv4 or IPv6 address"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from discovery.errors import FieldError
+from discovery.base.errors import FieldError
 
 ERROR_VALUE_CHARS_MAX = 128
 

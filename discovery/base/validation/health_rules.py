@@ -5,14 +5,14 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from discovery import limits
-from discovery.errors import FieldError
-from discovery.feature_levels import LEVEL, POLICIES
-from discovery.model import Check, Checks
-from discovery.validation.address_rules import host_rule
-from discovery.validation.field_errors import check_count, check_range, field_error
-from discovery.validation.name_rules import label, names
-from discovery.validation.number_rules import PORT_MAX
+from discovery.base import limits
+from discovery.base.errors import FieldError
+from discovery.base.feature_levels import LEVEL, POLICIES
+from discovery.base.model import Check, Checks
+from discovery.base.validation.address_rules import host_rule
+from discovery.base.validation.field_errors import check_count, check_range, field_error
+from discovery.base.validation.name_rules import label, names
+from discovery.base.validation.number_rules import PORT_MAX
 
 PATH_RULE: Final = (
     f"must begin with / and be 1..{limits.CHECK_PATH_CHARS_MAX} visible ASCII characters without #, others as %XX"

@@ -5,16 +5,16 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from discovery import limits
-from discovery.errors import FieldError
-from discovery.feature_levels import LEVEL, NAMES, SITES
-from discovery.model import Instance, Mirror
-from discovery.naming import sites
-from discovery.validation.address_rules import host, hosts
-from discovery.validation.field_errors import ERROR_VALUE_CHARS_MAX, check_count, check_range, field_error
-from discovery.validation.health_rules import checks
-from discovery.validation.name_rules import label, locality, name, names, ports, srv_names
-from discovery.validation.number_rules import UINT16_MAX
+from discovery.base import limits
+from discovery.base.errors import FieldError
+from discovery.base.feature_levels import LEVEL, NAMES, SITES
+from discovery.base.model import Instance, Mirror
+from discovery.base.naming import sites
+from discovery.base.validation.address_rules import host, hosts
+from discovery.base.validation.field_errors import ERROR_VALUE_CHARS_MAX, check_count, check_range, field_error
+from discovery.base.validation.health_rules import checks
+from discovery.base.validation.name_rules import label, locality, name, names, ports, srv_names
+from discovery.base.validation.number_rules import UINT16_MAX
 
 SYNC_RULE: Final = "must be KIND/NAME, each 1..63 lower-case letters, digits, hyphens and underscores"
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Final
 
-from discovery import limits
-from discovery.errors import FieldError
-from discovery.feature_levels import AGENTS, LEVEL
-from discovery.reserved_keys import core_keys
-from discovery.validation.field_errors import field_error
+from discovery.base import limits
+from discovery.base.errors import FieldError
+from discovery.base.feature_levels import AGENTS, LEVEL
+from discovery.base.reserved_keys import core_keys
+from discovery.base.validation.field_errors import field_error
 
 KEY_RULE: Final = f"must be 1..{limits.KEY_BYTES_MAX} bytes of UTF-8"
 

@@ -5,13 +5,22 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from discovery import limits
-from discovery.errors import FieldError
-from discovery.feature_levels import LEVEL, NAMES, SITES
-from discovery.model import INSTANCE_ID, LABEL, Port, is_instance_id, is_label, is_name, is_port_label, is_port_name
-from discovery.naming import sites
-from discovery.validation.field_errors import check_count, field_error
-from discovery.validation.number_rules import PORT_MAX
+from discovery.base import limits
+from discovery.base.errors import FieldError
+from discovery.base.feature_levels import LEVEL, NAMES, SITES
+from discovery.base.model import (
+    INSTANCE_ID,
+    LABEL,
+    Port,
+    is_instance_id,
+    is_label,
+    is_name,
+    is_port_label,
+    is_port_name,
+)
+from discovery.base.naming import sites
+from discovery.base.validation.field_errors import check_count, field_error
+from discovery.base.validation.number_rules import PORT_MAX
 
 LABEL_RULE: Final = "must be a lower-case RFC 1123 label: 1..63 letters, digits and hyphens, no hyphen at either end"
 NAME_RULE: Final = (

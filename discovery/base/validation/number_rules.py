@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Final
 
-from discovery import limits
-from discovery.errors import FieldError
-from discovery.feature_levels import AGENTS, LEVEL
-from discovery.validation.field_errors import field_error
+from discovery.base import limits
+from discovery.base.errors import FieldError
+from discovery.base.feature_levels import AGENTS, LEVEL
+from discovery.base.validation.field_errors import field_error
 
 LEASE_ID_MAX: Final = 2**63 - 1
 PORT_MAX: Final = 65_535

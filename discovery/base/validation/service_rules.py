@@ -6,17 +6,17 @@ import re
 from collections.abc import Iterable
 from typing import Final
 
-from discovery import limits, service_settings
-from discovery.access import mesh
-from discovery.errors import FieldError
-from discovery.feature_levels import LEVEL, NAMES
-from discovery.model import REPLICATED, Policy, Service, is_label, is_name
-from discovery.naming import sites
-from discovery.traffic.selection import TIERS
-from discovery.validation.address_rules import HOST_NAME_CHARS_MAX, address_list
-from discovery.validation.field_errors import check_count, check_distinct, check_range, field_error
-from discovery.validation.name_rules import SITE_RULE, names, ports, srv_names
-from discovery.validation.number_rules import ttl
+from discovery.base import limits, service_settings
+from discovery.base.access import mesh
+from discovery.base.errors import FieldError
+from discovery.base.feature_levels import LEVEL, NAMES
+from discovery.base.model import REPLICATED, Policy, Service, is_label, is_name
+from discovery.base.naming import sites
+from discovery.base.traffic.selection import TIERS
+from discovery.base.validation.address_rules import HOST_NAME_CHARS_MAX, address_list
+from discovery.base.validation.field_errors import check_count, check_distinct, check_range, field_error
+from discovery.base.validation.name_rules import SITE_RULE, names, ports, srv_names
+from discovery.base.validation.number_rules import ttl
 
 BRAKE_TIMEOUT_RULE: Final = (
     f"must be {limits.BRAKE_TIMEOUT_MS_MIN // 1000} s to {limits.BRAKE_TIMEOUT_MS_MAX // 3_600_000} h"
@@ -172,7 +172,7 @@ def _check_split(split: tuple[tuple[str, int], ...]) -> list[FieldError]:
 
 
 def aliases(names: tuple[str, ...]) -> list[FieldError]:
-    """Validate the syntax of a service's aliases. :mod:`discovery.naming.zones` decides where they may lie."""
+    """Validate the syntax of a service's aliases. :mod:`discovery.base.naming.zones` decides where they may lie."""
     return check_distinct("aliases", names, limits.ALIASES_PER_SERVICE_MAX, alias_rule, "an alias")
 
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import Final
 
-from discovery import limits
-from discovery.access import acl
-from discovery.errors import FieldError
-from discovery.feature_levels import BASE, CONTAINERS, LEVEL, NAMES, POLICIES, SITES
-from discovery.model import Token
-from discovery.validation.field_errors import check_count, check_range, field_error
-from discovery.validation.name_rules import label
+from discovery.base import limits
+from discovery.base.access import acl
+from discovery.base.errors import FieldError
+from discovery.base.feature_levels import BASE, CONTAINERS, LEVEL, NAMES, POLICIES, SITES
+from discovery.base.model import Token
+from discovery.base.validation.field_errors import check_count, check_range, field_error
+from discovery.base.validation.name_rules import label
 
 _FROZEN_RULE_SYNTAX: Final = (  # the frozen wording of acl.RULE_SYNTAX
     "must be read, register or operate, alone or with where it holds: read:NAMESPACE, register:NAMESPACE/SERVICE, "

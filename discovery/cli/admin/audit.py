@@ -8,11 +8,11 @@ from typing import Any, Final, get_args
 
 import click
 
-from discovery import limits
+from discovery.base import limits
+from discovery.base.command import AuditKind
 from discovery.cli.common import options, output
 from discovery.cli.common.command import Command
 from discovery.client import http
-from discovery.command import AuditKind
 
 HEADINGS: Final = ("ID", "TIME", "ACTOR", "FROM", "KIND", "ACTION", "NAME", "DETAIL")
 

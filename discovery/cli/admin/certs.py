@@ -17,13 +17,13 @@ from typing import TYPE_CHECKING, Final
 import click
 import msgspec
 
+from discovery.base.errors import InvalidInput
+from discovery.base.system import atomic_file, user_files
 from discovery.cli.admin.rotate import distrust, rotate_ca
 from discovery.cli.common import options, output
 from discovery.cli.common.command import Group
 from discovery.cli.common.options import UserPath
 from discovery.cli.setup.commands import save_ca
-from discovery.errors import InvalidInput
-from discovery.system import atomic_file, user_files
 
 if TYPE_CHECKING:
     from discovery.security.ca import Description, Pair, Subject
@@ -175,7 +175,7 @@ def verify(node: str, directory: Path, cert: Path | None, key: Path | None, ca: 
 
     Applies the same checks as the node and its peers. Exits with 1 if they would reject the files.
     """
-    from discovery.security import server_tls
+    from discovery.base.credentials import server_tls
 
     files = PairFiles(directory, node)
     paths = server_tls.TlsFiles(str(cert or files.cert), str(key or files.key), str(ca or directory / "ca.pem"))

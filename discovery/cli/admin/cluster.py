@@ -10,13 +10,13 @@ from typing import Any, Final
 
 import click
 
-from discovery.access import host_tokens
+from discovery.base.access import host_tokens
+from discovery.base.reserved_keys.agents import HEARTBEAT_S
+from discovery.base.text import printable
 from discovery.cli.common import options, output
 from discovery.cli.common.command import Command, Group
 from discovery.cli.common.progress import Progress
 from discovery.client.http import API, Client, path
-from discovery.reserved_keys.agents import HEARTBEAT_S
-from discovery.text import printable
 
 PATH: Final = API + "cluster"
 POLL_INTERVAL_S: Final = 0.2

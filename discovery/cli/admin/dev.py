@@ -12,11 +12,11 @@ from typing import Final
 
 import click
 
-from discovery import limits
+from discovery.base import limits
+from discovery.base.system import user_files
 from discovery.cli.common import options, output
 from discovery.cli.common.command import Command, as_usage_error
-from discovery.dev import cluster
-from discovery.system import user_files
+from discovery.cli.dev import cluster
 
 EPILOG: Final = """\b
 The nodes listen on 127.0.0.1: HTTP on 8500 to 8502, DNS on 8600 to 8602, Raft on 8300 to 8302.
@@ -53,7 +53,7 @@ def dev(data_dir: Path | None, port_offset: int, procfile: Path | None, log_dir:
 
 
 def _read_procfile(file: Path) -> dict[str, list[str]]:
-    from discovery.dev import procfile
+    from discovery.cli.dev import procfile
 
     with as_usage_error(ValueError, prefix=f"{file}: "), as_usage_error(user_files.InvalidFile):
         return procfile.parse(user_files.read_text(file, max_bytes=limits.PROCFILE_BYTES_MAX))
@@ -83,8 +83,8 @@ def _run_default(data_dir: Path | None, port_offset: int, log_dir: Path | None, 
 def _run(
     commands: Mapping[str, list[str]], env: Mapping[str, str], last_line: str, log_dir: Path | None, verbose: bool
 ) -> int:
-    from discovery.dev import greeting, procfile  # imported late to keep --help and completion quick
-    from discovery.dev.console import Console
+    from discovery.cli.dev import greeting, procfile  # imported late to keep --help and completion quick
+    from discovery.cli.dev.console import Console
 
     try:
         console = Console(commands, sys.stdout, log_dir, verbose)

@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
+from discovery.base.config.loader import load
+from discovery.base.errors import ConfigError, CorruptData, DiskFull, RegistryError
 from discovery.cli.common import output
 from discovery.cli.common.command import Command
-from discovery.config.loader import load
-from discovery.errors import ConfigError, CorruptData, DiskFull, RegistryError
 
 if TYPE_CHECKING:
-    from discovery.raft.recovery import Survivor
+    from discovery.cluster.raft.recovery import Survivor
 
 EPILOG: Final = """\b
 Stop the survivor with the highest revision, then run on its host:
@@ -68,8 +68,8 @@ def recover(
     Turns a stopped node, or with --live a running one, into a cluster of one. Every log entry on the node is kept, and
     the data directory is copied first. If the command is interrupted, run it again.
     """
-    from discovery.raft.recovery import open_survivor  # imported late to keep --help and completion quick
-    from discovery.raft.storage.data_dir import DirectoryInUse
+    from discovery.cluster.raft.recovery import open_survivor  # imported late to keep --help and completion quick
+    from discovery.cluster.raft.storage.data_dir import DirectoryInUse
 
     if unfence and copy_to:
         raise click.UsageError("--unfence makes no copy; omit --copy-to")

@@ -1,4 +1,4 @@
-"""The command's part of ``discovery recover --live``. :mod:`discovery.node.live_recovery` is the node's."""
+"""The command's part of ``discovery recover --live``. :mod:`discovery.daemon.node.live_recovery` is the node's."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ import time
 from pathlib import Path
 from typing import Any, Final
 
+from discovery.base.errors import Conflict, Unavailable
 from discovery.cli.common.local_client import local_client
 from discovery.cli.common.progress import polls
 from discovery.client.http import API, Unreachable
 from discovery.client.problem import format_problem
-from discovery.errors import Conflict, Unavailable
-from discovery.node import live_recovery
-from discovery.raft.storage.data_dir import stored_identity
+from discovery.cluster.raft.storage.data_dir import stored_identity
+from discovery.daemon.node import live_recovery
 from discovery.supervisor import upgrade_status
 
 POLL_S: Final = 0.1

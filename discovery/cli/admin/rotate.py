@@ -10,12 +10,12 @@ from typing import Any, Final
 import click
 import msgspec
 
+from discovery.base.credentials.rotation_plan import COMMANDS, NAMES, Credential, Progress, Waiting
+from discovery.base.text import printable
 from discovery.cli.common import options, output
 from discovery.cli.common.command import Command, Group
 from discovery.client.http import API, Client, Unreachable
 from discovery.client.problem import format_problem
-from discovery.security.rotation_plan import COMMANDS, NAMES, Credential, Progress, Waiting
-from discovery.text import printable
 
 PATH: Final = f"{API}cluster/rotation"
 RETRY_INTERVAL_S: Final = 0.5

@@ -22,18 +22,18 @@ import click
 import msgspec
 from click.core import ParameterSource
 
-from discovery import limits
+from discovery.base import limits
+from discovery.base.errors import CorruptData
+from discovery.base.system.atomic_file import publish
+from discovery.base.system.user_files import BLOCK_BYTES, STDIN
 from discovery.cli.common import options, output
 from discovery.cli.common.command import Group
 from discovery.cli.common.progress import Progress
 from discovery.cli.setup.layout import set_aside
 from discovery.client import profile
 from discovery.client.http import API, FAILOVER_STATUSES, TIMEOUT_S, Client, Response, Unreachable, with_query
-from discovery.errors import CorruptData
-from discovery.store.snapshot import backup
-from discovery.store.snapshot.backup import Header
-from discovery.system.atomic_file import publish
-from discovery.system.user_files import BLOCK_BYTES, STDIN
+from discovery.cluster.store.snapshot import backup
+from discovery.cluster.store.snapshot.backup import Header
 
 PATH: Final = API + "snapshot"
 STALE_HINT: Final = "without a quorum, pass --stale to save this node's copy, which may lack the latest writes"

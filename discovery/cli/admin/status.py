@@ -19,23 +19,23 @@ from urllib.parse import urlsplit
 import click
 import msgspec
 
-from discovery import limits
-from discovery.access import host_tokens
+from discovery.base import limits
+from discovery.base.access import host_tokens
+from discovery.base.errors import ConfigError
+from discovery.base.retry import server_list
+from discovery.base.system import dns_probe, threads
+from discovery.base.traffic.reach import CONTAINER_ID
 from discovery.cli.admin.cluster import edge_table, fetch_agents, is_edge_without_leader
 from discovery.cli.common import options, output
 from discovery.cli.common.command import Command
+from discovery.cli.explain import holds, suspects
+from discovery.cli.explain.cluster.diagnosis import diagnose, summarize
+from discovery.cli.explain.cluster.facts import ClusterFacts, Finding, NodeReport, Samples
+from discovery.cli.explain.obstacles import Fleet
 from discovery.cli.setup.layout import default_layout
 from discovery.cli.setup.resolver.decision import DROP_IN as RESOLVER_DROP_IN
 from discovery.client.http import API, Client, Response, Unreachable
 from discovery.client.protocol import CONNECT_TIMEOUT_S
-from discovery.errors import ConfigError
-from discovery.explain import holds, suspects
-from discovery.explain.cluster.diagnosis import diagnose, summarize
-from discovery.explain.cluster.facts import ClusterFacts, Finding, NodeReport, Samples
-from discovery.explain.obstacles import Fleet
-from discovery.retry import server_list
-from discovery.system import dns_probe, threads
-from discovery.traffic.reach import CONTAINER_ID
 
 if TYPE_CHECKING:
     from discovery.cli.setup.firewall.check import Blocked
@@ -172,8 +172,8 @@ def _check_firewall(facts: ClusterFacts) -> tuple[str, list[Blocked]]:
     file = default_layout(is_root=True, environ=os.environ).config
     if os.geteuid() != 0 or not file.exists():
         return "", []
+    from discovery.base.config.loader import load
     from discovery.cli.setup.firewall import check  # imported late, because they are slow to load
-    from discovery.config.loader import load
 
     try:
         config = load(file, {}, {})

@@ -12,8 +12,15 @@ from typing import Any, Final
 
 import click
 
-from discovery import limits, model
-from discovery.access import acl, host_tokens, join_token, token_lifecycle
+from discovery.base import limits, model
+from discovery.base.access import acl, host_tokens, join_token, token_lifecycle
+from discovery.base.errors import InvalidInput, RegistryError
+from discovery.base.naming.environments import namespace_in
+from discovery.base.reserved_keys import catalog_names, sync_tokens
+from discovery.base.reserved_keys.agents import PERMISSION_TARGET
+from discovery.base.syntax import inputs
+from discovery.base.system import user_files
+from discovery.base.validation import name_rules
 from discovery.cli.admin import helm_command
 from discovery.cli.common import options, output, targets
 from discovery.cli.common.command import Command, Group, as_usage_error, is_given
@@ -21,15 +28,8 @@ from discovery.cli.setup import commands, join_tokens
 from discovery.cli.setup.layout import Layout, default_layout, rewrite
 from discovery.client import http, profile
 from discovery.client.http import API, Client, Response, Unreachable
-from discovery.errors import InvalidInput, RegistryError
-from discovery.naming.environments import namespace_in
-from discovery.reserved_keys import consul_names, sync_tokens
-from discovery.reserved_keys.agents import PERMISSION_TARGET
 from discovery.security import identity
 from discovery.supervisor import upgrade_status
-from discovery.syntax import inputs
-from discovery.system import user_files
-from discovery.validation import name_rules
 
 PATH: Final = http.API + "tokens"
 FILE: Final = "operator-token"
@@ -198,13 +198,13 @@ def create(
 
 def _hint_at_consul_names(allow: Sequence[str]) -> None:
     """Point out the rules for a name such as ``my_db``, which the Consul API stores under another one."""
-    granted = set(map(consul_names.mapped_rule, allow))
+    granted = set(map(catalog_names.mapped_rule, allow))
     for text in allow:
         rule = acl.parse_rule(text)
-        if rule is None or rule.namespace != consul_names.NAMESPACE or rule.service.endswith("*"):
+        if rule is None or rule.namespace != catalog_names.NAMESPACE or rule.service.endswith("*"):
             continue
-        for_consul = text + consul_names.AS_CONSUL
-        if consul_names.mapped_rule(for_consul) not in granted:
+        for_consul = text + catalog_names.AS_CONSUL
+        if catalog_names.mapped_rule(for_consul) not in granted:
             output.hint(f"if {rule.service} registers through the Consul API, the token needs --allow '{for_consul}'")
 
 

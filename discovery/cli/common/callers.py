@@ -10,11 +10,11 @@ from typing import Any, Final
 
 import click
 
+from discovery.base.system import threads
+from discovery.base.text import brief
 from discovery.cli.common import output
 from discovery.client import http
 from discovery.client.service_names import Service
-from discovery.system import threads
-from discovery.text import brief
 
 Row = Mapping[str, Any]
 """The calls of one caller to one port of a service, as the API returns them."""

@@ -186,7 +186,7 @@ def _split_options(args: list[str]) -> tuple[list[str], list[str]]:
 
 def _report(error: click.UsageError, as_json: bool) -> None:
     """Print a usage error as JSON or for the journal, and exit. In other cases, leave it to click."""
-    from discovery.system import log
+    from discovery.base.system import log
 
     if not as_json and not log.is_journal(sys.stderr):
         return

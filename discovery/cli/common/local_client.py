@@ -6,10 +6,10 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
+from discovery.base.credentials import LOCAL_TOKEN_FILE, client_tls
+from discovery.base.system import host
 from discovery.client.http import Client
-from discovery.security import LOCAL_TOKEN_FILE, client_tls
 from discovery.supervisor.upgrade_status import Daemon
-from discovery.system import host
 
 TIMEOUT_S: Final = 10.0
 

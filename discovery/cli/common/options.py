@@ -16,17 +16,17 @@ from typing import Any, Final, cast
 
 import click
 
-from discovery import limits
-from discovery.access import host_tokens
+from discovery.base import limits
+from discovery.base.access import host_tokens
+from discovery.base.credentials import client_tls
+from discovery.base.syntax import inputs
+from discovery.base.system import own_address, threads, user_files
 from discovery.cli.common import output
 from discovery.cli.common.command import as_usage_error
 from discovery.client import http, profile
 from discovery.client.http import API, TIMEOUT_S, Client, InvalidServer, Response, Unreachable
 from discovery.client.login import Login
 from discovery.client.servers import to_list
-from discovery.security import client_tls
-from discovery.syntax import inputs
-from discovery.system import own_address, threads, user_files
 
 _SETTINGS: Final = "discovery.settings"
 _CREDENTIALS: Final = "discovery.credentials"

@@ -14,13 +14,13 @@ from typing import Any, Final, NoReturn
 
 import click
 
-from discovery import limits
+from discovery.base import limits
+from discovery.base.retry.server_list import staleness_s
+from discovery.base.text import printable
 from discovery.cli.common import progress
 from discovery.client.http import Response
 from discovery.client.problem import format_problem
 from discovery.client.protocol import OUTCOME_UNKNOWN
-from discovery.retry.server_list import staleness_s
-from discovery.text import printable
 
 TOKEN_NOTE: Final = "discovery.token_note"  # noqa: S105 -- a key, not a secret
 """Key in ``click.Context.meta`` for the reason why a configured token is not sent."""
@@ -241,7 +241,7 @@ def fail(message: str, *, code: int = 1, hint: str = "", problem: object = None)
         hint: the remedy, printed on a line of its own.
         problem: the server's error document (RFC 9457), included in JSON output only.
     """
-    from discovery.system import log  # imported late, so that client commands start without logging
+    from discovery.base.system import log  # imported late, so that client commands start without logging
 
     progress.stop()
     context = click.get_current_context(silent=True)

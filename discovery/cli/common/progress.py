@@ -11,7 +11,7 @@ from typing import Final, Self
 
 import click
 
-from discovery.text import printable
+from discovery.base.text import printable
 
 REDRAW_INTERVAL_S: Final = 0.2
 META_KEY: Final = "discovery.progress"

@@ -14,15 +14,15 @@ from typing import Any, Final
 import click
 import msgspec
 
+from discovery.base.config.addresses import advertised_host
+from discovery.base.config.loader import load_with_errors
+from discovery.base.config.schema import OPTIONS, Config, RawConfig, value_of
+from discovery.base.errors import ConfigError
+from discovery.base.system import log
 from discovery.cli.common import output
 from discovery.cli.common.command import Command
 from discovery.cli.daemon.health_target import installed_config
 from discovery.cli.daemon.serve import OPTION_SECTIONS, serve
-from discovery.config.addresses import advertised_host
-from discovery.config.loader import load_with_errors
-from discovery.config.schema import OPTIONS, Config, RawConfig, value_of
-from discovery.errors import ConfigError
-from discovery.system import log
 
 EPILOG: Final = """\b
 Check the configuration before a restart:
@@ -116,7 +116,7 @@ def _data_dir_errors(config: Config) -> Iterator[str]:
                 f"use that {key} or another data_dir (got {configured!r})"
             )
     if config.restore and not identity.get("cluster"):
-        from discovery.node.bootstrap import verify  # slow to import
+        from discovery.daemon.node.bootstrap import verify  # slow to import
 
         try:
             verify(Path(config.restore))
@@ -126,7 +126,7 @@ def _data_dir_errors(config: Config) -> Iterator[str]:
 
 def _check_service_files(config: Config) -> tuple[tuple[str, ...], list[str]]:
     """Return the errors and the notes for ``services_dir``."""
-    from discovery.agent.files import agent_settings, assembly, loader
+    from discovery.host.agent.files import agent_settings, assembly, loader
 
     files = loader.read(Path(config.services_dir), config.datacenter)
     directory = assembly.assemble(files, (), {})
@@ -145,7 +145,7 @@ def _certificate_warnings(config: Config) -> Iterator[str]:
     tls, http = config.tls, config.http
     if not (tls.cert or http.cert):
         return
-    from discovery.security import server_tls  # imported late to keep --help and completion quick
+    from discovery.base.credentials import server_tls  # imported late to keep --help and completion quick
 
     for files, name, load in (
         (server_tls.TlsFiles(tls.cert, tls.key, tls.ca), config.id, server_tls.load),

@@ -7,10 +7,10 @@ from typing import Any, Final
 
 import click
 
+from discovery.base.config.schema import EDGE, OPTIONS
 from discovery.cli.common import options
 from discovery.cli.common.command import Command
 from discovery.cli.daemon.serve import CONFIG_OPTION, OPTION_SECTIONS, run_daemon, to_click_option
-from discovery.config.schema import EDGE, OPTIONS
 
 EPILOG: Final = """\b
 Serve DNS and the API on a host that is not a cluster member:

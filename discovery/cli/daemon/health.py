@@ -10,13 +10,13 @@ from urllib.parse import urlsplit
 
 import click
 
+from discovery.base.credentials import client_tls
+from discovery.base.errors import ConfigError, RegistryError
+from discovery.base.syntax import inputs
 from discovery.cli.common.command import Command
 from discovery.cli.daemon import health_target
 from discovery.client.http import Client, Unreachable
-from discovery.errors import ConfigError, RegistryError
-from discovery.security import client_tls
 from discovery.supervisor import upgrade_status
-from discovery.syntax import inputs
 
 EPILOG: Final = """\b
 In a Dockerfile, without curl:

@@ -10,9 +10,9 @@ from typing import Final
 
 import msgspec
 
+from discovery.base.config.loader import load
+from discovery.base.errors import NotFound
 from discovery.cli.setup.layout import default_layout
-from discovery.config.loader import load
-from discovery.errors import NotFound
 
 PROC: Final = Path("/proc")
 DATA_DIR_HELP: Final = "Data directory  [default: $STATE_DIRECTORY, ./discovery-data, or that of init or join]"

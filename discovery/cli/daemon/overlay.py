@@ -137,12 +137,12 @@ def run(file: Path) -> None:
     sockets. The tunnel and the rules stay when it exits. It executes itself again on SIGHUP, and when the daemon starts
     with other settings for containers.
     """
+    from discovery.base.config.loader import load_with_errors
+    from discovery.base.system import log, process
     from discovery.cli.setup import overlay_runner
-    from discovery.config.loader import load_with_errors
     from discovery.containers import lock
     from discovery.containers.model import overlay_files
-    from discovery.network.process import main
-    from discovery.system import log, process
+    from discovery.containers.network.process import main
 
     config, _ = load_with_errors(file, {}, {})  # it names files that this process cannot read
     if not config.containers.overlay:
@@ -167,7 +167,7 @@ def run(file: Path) -> None:
 @overlay.command()
 def down() -> None:
     """Remove the tunnel and rules until the container process next runs."""
-    from discovery.network.kernel import control, nftables
+    from discovery.containers.network.kernel import control, nftables
 
     try:
         control.remove()

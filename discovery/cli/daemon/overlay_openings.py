@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import click
 
-from discovery import limits
+from discovery.base import limits
 from discovery.cli.common import callers, options, output
 from discovery.cli.common.command import Command
 from discovery.client import http
@@ -23,9 +23,9 @@ _COMPOSE_NAME: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]*(?<!\.)")
 
 def _parse_name(ctx: click.Context, param: click.Parameter, value: str) -> str:
     """Convert a name from a Compose file to the one that the cluster uses. Only a target can name a service."""
+    from discovery.base.reserved_keys import openings
+    from discovery.base.traffic.projects import EVERY
     from discovery.containers.model import compose
-    from discovery.reserved_keys import openings
-    from discovery.traffic.projects import EVERY
 
     is_target = param.name == "target"
     if value == EVERY:
@@ -105,7 +105,7 @@ def _needing(
     client: http.Client, rows: Sequence[callers.Row], closed: tuple[str, str], remaining: Sequence[Mapping[str, str]]
 ) -> list[callers.Row]:
     """Return the calls that only the closed opening allowed: no label, open port, network or other opening does."""
-    from discovery.traffic import projects
+    from discovery.base.traffic import projects
 
     rows = [row for row in rows if closed[1] in (projects.EVERY, row["caller"]["project"])]
     rows = [row for row in rows if row["connections"] > row["refused"]]
@@ -139,8 +139,8 @@ def _needing(
 
 def _about_unknown_names(agents: Sequence[Mapping[str, Any]], names: Sequence[str]) -> Iterator[str]:
     """Yield a warning for each name that no private container has, whether it runs or not."""
-    from discovery.explain.obstacles import Fleet
-    from discovery.explain.target import similar
+    from discovery.cli.explain.obstacles import Fleet
+    from discovery.cli.explain.target import similar
 
     services = [service for _, service in Fleet(agents).project_services()]
     known = {service.namespace for service in services}

@@ -1,4 +1,4 @@
-"""``discovery serve``: run a node. Its flags are generated from :data:`discovery.config.schema.OPTIONS`."""
+"""``discovery serve``: run a node. Its flags are generated from :data:`discovery.base.config.schema.OPTIONS`."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from typing import Any, Final, NoReturn
 
 import click
 
+from discovery.base.config.schema import GROUPS, OPTIONS, Config, Option
+from discovery.base.errors import ConfigError
+from discovery.base.system import log
 from discovery.cli.common.command import Command, Sections
-from discovery.config.schema import GROUPS, OPTIONS, Config, Option
-from discovery.errors import ConfigError
-from discovery.system import log
 
 logger = logging.getLogger(__name__)
 
@@ -51,7 +51,7 @@ OPTION_SECTIONS: Final[Sections] = {
 
 
 def to_click_option(option: Option) -> click.Option:
-    """Return the flag for an option. Values stay text, because :mod:`discovery.config` parses all sources alike."""
+    """Return the flag for an option. Values stay text, because ``config`` parses all sources alike."""
     if option.kind == "boolean":
         return click.Option([*option.flags, option.name], is_flag=True, default=None, help=option.help)
     multiple = option.kind in ("list", "table", "lists") or option.takes_several
@@ -62,7 +62,7 @@ def to_click_option(option: Option) -> click.Option:
 
 def load_at_start(file: Path | None, flags: dict[str, Any]) -> Config:
     """Load the configuration of a node or an edge, and log its warnings in its log format. Raises ConfigError."""
-    from discovery.config.loader import load_with_warnings
+    from discovery.base.config.loader import load_with_warnings
 
     config, warnings = load_with_warnings(file, os.environ, flags)
     if warnings:
@@ -74,9 +74,9 @@ def load_at_start(file: Path | None, flags: dict[str, Any]) -> Config:
 
 def run_daemon(command: str, file: Path | None, flags: dict[str, Any]) -> NoReturn:
     """Run ``serve`` or ``edge`` until it stops. Exit with 2 if the configuration is invalid, or is for the other."""
+    from discovery.base.system import standby
     from discovery.supervisor import parked, start  # imported late to keep --help and completion quick
     from discovery.supervisor.config_reader import Sources
-    from discovery.system import standby
 
     parked.empty_store()
     try:

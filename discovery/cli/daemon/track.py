@@ -10,18 +10,18 @@ from typing import Any
 
 import click
 
-from discovery import limits
+from discovery.base import limits
+from discovery.base.config.addresses import is_engine_url
+from discovery.base.config.schema import BY_KEY
+from discovery.base.config.spelling import engine_url
+from discovery.base.syntax import inputs
+from discovery.base.system import log, own_address, sd_notify
+from discovery.base.validation import address_rules, field_errors, name_rules, number_rules
 from discovery.cli.common import options, output
 from discovery.cli.common.command import CONNECTION_SECTION, Command
 from discovery.client.http import DEFAULT_SERVER
 from discovery.client.servers import to_list
-from discovery.config.addresses import is_engine_url
-from discovery.config.schema import BY_KEY
-from discovery.config.spelling import engine_url
 from discovery.containers.model.settings import TrackerSettings
-from discovery.syntax import inputs
-from discovery.system import log, own_address, sd_notify
-from discovery.validation import address_rules, field_errors, name_rules, number_rules
 
 MACHINE_ID = Path("/etc/machine-id")
 

@@ -16,16 +16,16 @@ from typing import Final
 import click
 import msgspec
 
+from discovery.base.errors import ConfigError, NotFound, RegistryError, Unavailable
+from discovery.base.text import printable
 from discovery.cli.common import options, output
 from discovery.cli.common.command import Command
 from discovery.cli.daemon import health_target
 from discovery.cli.daemon.upgrade_losses import Baseline, Losses
 from discovery.cli.setup import overlay_runner
 from discovery.cli.setup.errors import SetupError
-from discovery.errors import ConfigError, NotFound, RegistryError, Unavailable
 from discovery.supervisor import old_daemon, upgrade_status
 from discovery.supervisor.upgrade_status import Daemon, Progress
-from discovery.text import printable
 
 POLL_INTERVAL_S: Final = 0.05
 FIND_TIMEOUT_S: Final = 3.0  # long enough for the supervisor to restart a node process that has just exited

@@ -9,16 +9,16 @@ from urllib.parse import quote
 
 import msgspec
 
-from discovery import feature_levels
+from discovery.base import feature_levels
+from discovery.base.errors import RegistryError, Unavailable
+from discovery.base.reserved_keys.agents import liveness_key
+from discovery.base.text import brief
+from discovery.base.traffic import projects
+from discovery.base.traffic.reach import CLUSTER_PORTS
 from discovery.cli.common.local_client import local_client
 from discovery.client.http import API, Client, Unreachable
-from discovery.errors import RegistryError, Unavailable
-from discovery.reserved_keys.agents import liveness_key
 from discovery.supervisor import upgrade_status
 from discovery.supervisor.upgrade_status import Daemon
-from discovery.text import brief
-from discovery.traffic import projects
-from discovery.traffic.reach import CLUSTER_PORTS
 
 NAMES_MAX: Final = 10
 _FAILURES: Final = (OSError, ValueError, KeyError, Unreachable, RegistryError, msgspec.MsgspecError)

@@ -14,8 +14,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from discovery.dev import procfile
-from discovery.system import dns_probe
+from discovery.base.system import dns_probe
+from discovery.cli.dev import procfile
 
 POLL_S: Final = 0.1
 PATIENCE_S: Final = 30.0  # a slower start gets a message

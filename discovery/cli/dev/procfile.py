@@ -23,8 +23,8 @@ from itertools import pairwise
 from pathlib import Path
 from typing import IO, Final
 
-from discovery.dev.console import Console
-from discovery.system.process import SignalFlag, die_with_parent
+from discovery.base.system.process import SignalFlag, die_with_parent
+from discovery.cli.dev.console import Console
 
 LINE: Final = re.compile(r"([A-Za-z0-9_-]+):\s*(\S.*)")
 STOP_TIMEOUT_S: Final = 25.0  # a node drains for up to 20 s

@@ -12,17 +12,17 @@ import time
 from collections.abc import AsyncIterator
 from typing import Final
 
-from discovery.drill.call_workload import CALL_TIMEOUT_S, CalledService, call
-from discovery.drill.cluster import ClusterError
-from discovery.drill.context import RECOVERY_TIMEOUT_S, DrillContext
-from discovery.drill.dns_client import Endpoint
-from discovery.drill.faults import OUTPUT_CHARS_MAX, CommandInjector, InjectionError
-from discovery.drill.plan import Commands, FaultPlan, expand
-from discovery.drill.report.evaluation import FAILOVER_S_GOALS, TOLERANCE
-from discovery.drill.report.observations import Span
-from discovery.drill.workload import poll
-from discovery.syntax.inputs import join_host_port
-from discovery.system import netlink
+from discovery.base.syntax.inputs import join_host_port
+from discovery.base.system import netlink
+from discovery.cli.drill.call_workload import CALL_TIMEOUT_S, CalledService, call
+from discovery.cli.drill.cluster import ClusterError
+from discovery.cli.drill.context import RECOVERY_TIMEOUT_S, DrillContext
+from discovery.cli.drill.dns_client import Endpoint
+from discovery.cli.drill.faults import OUTPUT_CHARS_MAX, CommandInjector, InjectionError
+from discovery.cli.drill.plan import Commands, FaultPlan, expand
+from discovery.cli.drill.report.evaluation import FAILOVER_S_GOALS, TOLERANCE
+from discovery.cli.drill.report.observations import Span
+from discovery.cli.drill.workload import poll
 
 BOOT_TIMEOUT_S: Final = 300.0
 PROVIDER_EXIT_S: Final = 5.0

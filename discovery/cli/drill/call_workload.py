@@ -16,15 +16,15 @@ from collections.abc import AsyncIterator, Collection, Mapping
 from dataclasses import replace
 from typing import Final
 
-from discovery.drill import provider
-from discovery.drill.cluster import NO_HOST, ClusterError, TargetCluster
-from discovery.drill.context import NAMESPACE, DrillContext
-from discovery.drill.dns_client import DnsClient, Endpoint, dns_client
-from discovery.drill.expiry_workload import CALLED_PREFIX, exempt_from_brake
-from discovery.drill.report.observations import Call, CallObservations
-from discovery.drill.workload import Instances, at_rate, poll, running
-from discovery.syntax.inputs import join_host_port
-from discovery.system import netlink
+from discovery.base.syntax.inputs import join_host_port
+from discovery.base.system import netlink
+from discovery.cli.drill import provider
+from discovery.cli.drill.cluster import NO_HOST, ClusterError, TargetCluster
+from discovery.cli.drill.context import NAMESPACE, DrillContext
+from discovery.cli.drill.dns_client import DnsClient, Endpoint, dns_client
+from discovery.cli.drill.expiry_workload import CALLED_PREFIX, exempt_from_brake
+from discovery.cli.drill.report.observations import Call, CallObservations
+from discovery.cli.drill.workload import Instances, at_rate, poll, running
 
 STEADY_PROVIDERS: Final = 2  # suspect marks hide at most half of a service
 LOOPBACK: Final = "127.0.0.1"

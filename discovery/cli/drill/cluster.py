@@ -12,9 +12,9 @@ from urllib.parse import quote, urlsplit
 
 import aiohttp
 
-from discovery.config.addresses import split_address
-from discovery.drill.dns_client import dns_client
-from discovery.drill.plan import FaultPlan
+from discovery.base.config.addresses import split_address
+from discovery.cli.drill.dns_client import dns_client
+from discovery.cli.drill.plan import FaultPlan
 
 POLL_TIMEOUT: Final = aiohttp.ClientTimeout(total=2.0, connect=1.0)
 READ_TIMEOUT: Final = aiohttp.ClientTimeout(total=30.0, connect=1.0)

@@ -10,15 +10,15 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from discovery.drill.cluster import NO_HOST, ClusterError, TargetCluster
-from discovery.drill.expiry_workload import SERVICE_PREFIX, ExpiringGroup, exempt_from_brake, watch_removal
-from discovery.drill.faults import Fault, FaultInjector, InjectionError, confirm
-from discovery.drill.plan import UNDO, FaultPlan
-from discovery.drill.real_services import RealServices
-from discovery.drill.report.evaluation import Observations, lateness_goal
-from discovery.drill.report.observations import LeaderTerm, Mark, Span
-from discovery.drill.workload import DnsProbe, Instances, Writers, poll, running
-from discovery.model import DRILL_NAMESPACE
+from discovery.base.model import DRILL_NAMESPACE
+from discovery.cli.drill.cluster import NO_HOST, ClusterError, TargetCluster
+from discovery.cli.drill.expiry_workload import SERVICE_PREFIX, ExpiringGroup, exempt_from_brake, watch_removal
+from discovery.cli.drill.faults import Fault, FaultInjector, InjectionError, confirm
+from discovery.cli.drill.plan import UNDO, FaultPlan
+from discovery.cli.drill.real_services import RealServices
+from discovery.cli.drill.report.evaluation import Observations, lateness_goal
+from discovery.cli.drill.report.observations import LeaderTerm, Mark, Span
+from discovery.cli.drill.workload import DnsProbe, Instances, Writers, poll, running
 
 NAMESPACE: Final = DRILL_NAMESPACE
 KEY_PREFIX: Final = "drill/writes"  # every drill writes under this prefix; nothing else may use it

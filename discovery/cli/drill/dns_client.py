@@ -14,7 +14,7 @@ from typing import Final
 
 import dnslib
 
-from discovery.drill.report.observations import FORMERR, NO_ANSWER, Reply
+from discovery.cli.drill.report.observations import FORMERR, NO_ANSWER, Reply
 
 HEADER_BYTES: Final = 12  # RFC 1035 section 4.1.1
 RESPONSE_BYTES_MAX: Final = 65_535

@@ -14,14 +14,14 @@ from typing import Any, Final
 
 import aiohttp
 
-from discovery.drill.cluster import POLL_TIMEOUT, READ_TIMEOUT, ClusterError, RequestDenied, planned_address
-from discovery.drill.context import POLL_INTERVAL_S, RECOVERY_TIMEOUT_S, DrillContext
-from discovery.drill.expiry_workload import exempt_from_brake
-from discovery.drill.faults import CommandInjector, InjectionError
-from discovery.drill.plan import Commands, FaultPlan
-from discovery.drill.real_services import SESSION_NAME
-from discovery.drill.report.observations import EdgeObservations
-from discovery.drill.workload import DnsProbe, poll, running
+from discovery.cli.drill.cluster import POLL_TIMEOUT, READ_TIMEOUT, ClusterError, RequestDenied, planned_address
+from discovery.cli.drill.context import POLL_INTERVAL_S, RECOVERY_TIMEOUT_S, DrillContext
+from discovery.cli.drill.expiry_workload import exempt_from_brake
+from discovery.cli.drill.faults import CommandInjector, InjectionError
+from discovery.cli.drill.plan import Commands, FaultPlan
+from discovery.cli.drill.real_services import SESSION_NAME
+from discovery.cli.drill.report.observations import EdgeObservations
+from discovery.cli.drill.workload import DnsProbe, poll, running
 
 NAMESPACE: Final = "default"  # the only one that the Consul API shows
 AGENT_TTL_S: Final = 12.0

@@ -6,10 +6,10 @@ import asyncio
 import contextlib
 from typing import Any, Final
 
-from discovery.drill.cluster import API_ERRORS, READ_TIMEOUT, ClusterError, TargetCluster, planned_address
-from discovery.drill.plan import FaultPlan
-from discovery.system import dns_probe
-from discovery.traffic.name_servers import NameServer
+from discovery.base.system import dns_probe
+from discovery.base.traffic.name_servers import NameServer
+from discovery.cli.drill.cluster import API_ERRORS, READ_TIMEOUT, ClusterError, TargetCluster, planned_address
+from discovery.cli.drill.plan import FaultPlan
 
 EDGES_MAX: Final = 10  # besides those in the plan; more would overload the drill
 TIMEOUT_S: Final = 2.0

@@ -15,11 +15,11 @@ from typing import Any, Final
 
 import aiohttp
 
-from discovery.drill.cluster import PAGE_SIZE, ClusterError, RequestDenied, TargetCluster
-from discovery.drill.dns_client import AnswerCount, DnsClient, dns_client
-from discovery.drill.report.evaluation import Removal
-from discovery.drill.workload import REGISTER_TIMEOUT, running
-from discovery.model import DEFAULTS_SERVICE
+from discovery.base.model import DEFAULTS_SERVICE
+from discovery.cli.drill.cluster import PAGE_SIZE, ClusterError, RequestDenied, TargetCluster
+from discovery.cli.drill.dns_client import AnswerCount, DnsClient, dns_client
+from discovery.cli.drill.report.evaluation import Removal
+from discovery.cli.drill.workload import REGISTER_TIMEOUT, running
 
 INSTANCES_PER_SERVICE: Final = 20  # as many addresses as fit in 512 bytes
 CONCURRENT_REGISTRATIONS_MAX: Final = 64

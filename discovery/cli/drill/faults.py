@@ -16,9 +16,9 @@ from typing import Any, Final, Protocol
 
 import aiohttp
 
-from discovery.drill.cluster import POLL_S, POLL_TIMEOUT, TargetCluster
-from discovery.drill.plan import FaultPlan
-from discovery.drill.workload import running
+from discovery.cli.drill.cluster import POLL_S, POLL_TIMEOUT, TargetCluster
+from discovery.cli.drill.plan import FaultPlan
+from discovery.cli.drill.workload import running
 
 OUTPUT_CHARS_MAX: Final = 300
 SILENCE_MS: Final = 1000  # after this long without a response, a node counts as unreachable
@@ -35,7 +35,7 @@ class FaultInjector(Protocol):
     description: str
 
     def actions(self, node: str) -> frozenset[str]:
-        """Return the actions that are available for a node; see :data:`discovery.drill.plan.ACTIONS`."""
+        """Return the actions that are available for a node; see :data:`discovery.cli.drill.plan.ACTIONS`."""
 
     async def perform(self, action: str, node: str) -> None:
         """Perform an action. Raises :class:`InjectionError`."""

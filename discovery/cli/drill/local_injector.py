@@ -22,8 +22,8 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
-from discovery.drill.faults import InjectionError
-from discovery.system import proc_sockets, syscalls
+from discovery.base.system import proc_sockets, syscalls
+from discovery.cli.drill.faults import InjectionError
 
 ACTIONS: Final = frozenset({"kill", "start", "stop", "pause", "resume"})
 KILL_TIMEOUT_S: Final = 5.0

@@ -21,8 +21,8 @@ from typing import Annotated, Final
 
 import msgspec
 
-from discovery.syntax import inputs
-from discovery.system import user_files
+from discovery.base.syntax import inputs
+from discovery.base.system import user_files
 
 ACTIONS: Final = ("kill", "start", "stop", "pause", "resume", "partition", "heal")
 UNDO: Final = {"kill": "start", "stop": "start", "pause": "resume", "partition": "heal"}

@@ -15,9 +15,9 @@ from typing import Any, Final
 import aiohttp
 import msgspec
 
-from discovery.drill.cluster import API_ERRORS, READ_TIMEOUT, TargetCluster
-from discovery.drill.report.impact import AtRisk, InstanceHistory, Resource
-from discovery.drill.workload import poll
+from discovery.cli.drill.cluster import API_ERRORS, READ_TIMEOUT, TargetCluster
+from discovery.cli.drill.report.impact import AtRisk, InstanceHistory, Resource
+from discovery.cli.drill.workload import poll
 
 SESSION_NAME: Final = "discovery drill"  # of the drill's own sessions
 RECONNECT_S: Final = 0.5

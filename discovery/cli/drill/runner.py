@@ -19,29 +19,29 @@ from typing import Any, Final
 import aiohttp
 
 from discovery import __version__
-from discovery.drill import sandbox
-from discovery.drill.cluster import (
+from discovery.base.limits import DELETIONS_PER_COMMAND_MAX
+from discovery.cli.drill import sandbox
+from discovery.cli.drill.cluster import (
     ClusterError,
     NoResponse,
     RequestDenied,
     TargetCluster,
     discover_cluster,
 )
-from discovery.drill.context import KEY_PREFIX, NAMESPACE, DrillContext, Scale
-from discovery.drill.edges import find_edges
-from discovery.drill.expiry_workload import remove_brake_exemptions
-from discovery.drill.faults import CommandInjector, FaultInjector, InjectionError
-from discovery.drill.local_injector import LocalInjector
-from discovery.drill.plan import FaultPlan, InvalidPlan
-from discovery.drill.real_services import RealServices
-from discovery.drill.report.evaluation import Limits, evaluate, overload
-from discovery.drill.report.impact import AtRisk
-from discovery.drill.report.model import INCONCLUSIVE, Report, Result, build_timeline
-from discovery.drill.report.observations import Span
-from discovery.drill.report.text import result_outcome
-from discovery.drill.scenarios import SCENARIOS, Scenario
-from discovery.drill.workload import running, session
-from discovery.limits import DELETIONS_PER_COMMAND_MAX
+from discovery.cli.drill.context import KEY_PREFIX, NAMESPACE, DrillContext, Scale
+from discovery.cli.drill.edges import find_edges
+from discovery.cli.drill.expiry_workload import remove_brake_exemptions
+from discovery.cli.drill.faults import CommandInjector, FaultInjector, InjectionError
+from discovery.cli.drill.local_injector import LocalInjector
+from discovery.cli.drill.plan import FaultPlan, InvalidPlan
+from discovery.cli.drill.real_services import RealServices
+from discovery.cli.drill.report.evaluation import Limits, evaluate, overload
+from discovery.cli.drill.report.impact import AtRisk
+from discovery.cli.drill.report.model import INCONCLUSIVE, Report, Result, build_timeline
+from discovery.cli.drill.report.observations import Span
+from discovery.cli.drill.report.text import result_outcome
+from discovery.cli.drill.scenarios import SCENARIOS, Scenario
+from discovery.cli.drill.workload import running, session
 
 LOCK_KEY: Final = "drill/lock"
 LOCK_TTL_S: Final = 60

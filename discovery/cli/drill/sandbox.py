@@ -16,10 +16,10 @@ from typing import Final
 
 import msgspec
 
-from discovery.drill.context import Scale
-from discovery.drill.faults import InjectionError
-from discovery.drill.report.evaluation import Limits
-from discovery.drill.report.model import Result
+from discovery.cli.drill.context import Scale
+from discovery.cli.drill.faults import InjectionError
+from discovery.cli.drill.report.evaluation import Limits
+from discovery.cli.drill.report.model import Result
 
 UNSHARE: Final = ("unshare", "--user", "--map-root-user", "--net", "--pid", "--fork", "--kill-child", "--mount-proc")
 _TRIAL: Final = "ip link add name v0 type veth peer name v1 && nsenter --version"
@@ -52,7 +52,7 @@ def unavailable_reason() -> str:
 
 async def run(job: Job, progress: Callable[[str], None]) -> Result:
     """Run a job and return its result. Raises :class:`InjectionError` if the sandbox fails."""
-    command = [*UNSHARE, sys.executable, "-P", "-m", "discovery.drill.sandbox_cluster"]
+    command = [*UNSHARE, sys.executable, "-P", "-m", "discovery.cli.drill.sandbox_cluster"]
     pipe = asyncio.subprocess.PIPE
     with tempfile.TemporaryDirectory(prefix="discovery-") as folder:
         env = _environment() | dict.fromkeys(("RUNTIME_DIRECTORY", "XDG_CONFIG_HOME"), folder)

@@ -16,13 +16,13 @@ from typing import Final
 
 import msgspec
 
-from discovery.drill.cluster import API_ERRORS, ClusterError, discover_cluster
-from discovery.drill.context import NAMESPACE, RECOVERY_TIMEOUT_S
-from discovery.drill.plan import Container, FaultPlan, Host
-from discovery.drill.report.model import Result
-from discovery.drill.runner import DrillOptions, run_drill
-from discovery.drill.sandbox import Job
-from discovery.drill.workload import poll, session
+from discovery.cli.drill.cluster import API_ERRORS, ClusterError, discover_cluster
+from discovery.cli.drill.context import NAMESPACE, RECOVERY_TIMEOUT_S
+from discovery.cli.drill.plan import Container, FaultPlan, Host
+from discovery.cli.drill.report.model import Result
+from discovery.cli.drill.runner import DrillOptions, run_drill
+from discovery.cli.drill.sandbox import Job
+from discovery.cli.drill.workload import poll, session
 
 NODE_IP: Final = "192.0.2.1"  # RFC 5737
 GUEST_IP: Final = "192.0.2.2"

@@ -9,10 +9,10 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from discovery.drill.call_scenarios import container_death, host_loss, quorum_loss
-from discovery.drill.context import DrillContext, ScenarioFunction
-from discovery.drill.edge_partition import edge_partition
-from discovery.drill.storm import LargeService
+from discovery.cli.drill.call_scenarios import container_death, host_loss, quorum_loss
+from discovery.cli.drill.context import DrillContext, ScenarioFunction
+from discovery.cli.drill.edge_partition import edge_partition
+from discovery.cli.drill.storm import LargeService
 
 SMALL_GROUP_SIZE: Final = 5
 BEFORE_KILL_S: Final = 1.0

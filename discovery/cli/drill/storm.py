@@ -19,10 +19,10 @@ from typing import Final
 import aiohttp
 import msgspec
 
-from discovery.drill.cluster import READ_TIMEOUT, ClusterError, TargetCluster
-from discovery.drill.report.observations import ReadCounts
-from discovery.drill.workload import running, session
-from discovery.system.process import raise_file_limit
+from discovery.base.system.process import raise_file_limit
+from discovery.cli.drill.cluster import READ_TIMEOUT, ClusterError, TargetCluster
+from discovery.cli.drill.report.observations import ReadCounts
+from discovery.cli.drill.workload import running, session
 
 NAMESPACE: Final = "default"  # the only one that the Consul API shows
 FIRST_ADDRESS: Final = IPv4Address("198.18.0.1")  # reserved for benchmarks, RFC 2544
@@ -122,7 +122,7 @@ async def run_readers(urls: Sequence[str], clients: int, token: str = "") -> Asy
     """
     pipe = asyncio.subprocess.PIPE
     child = await asyncio.create_subprocess_exec(
-        sys.executable, "-P", "-m", "discovery.drill.storm", stdin=pipe, stdout=pipe, start_new_session=True
+        sys.executable, "-P", "-m", "discovery.cli.drill.storm", stdin=pipe, stdout=pipe, start_new_session=True
     )
     assert child.stdin is not None
     assert child.stdout is not None

@@ -18,9 +18,9 @@ from typing import Any
 
 import aiohttp
 
-from discovery.drill.dns_client import DnsClient, dns_client
-from discovery.drill.report.observations import Reply, WriteAttempt, longest_gap
-from discovery.security import client_tls
+from discovery.base.credentials import client_tls
+from discovery.cli.drill.dns_client import DnsClient, dns_client
+from discovery.cli.drill.report.observations import Reply, WriteAttempt, longest_gap
 
 POLL_S = 0.1
 TIMEOUT = aiohttp.ClientTimeout(total=5.0, connect=1.0)

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from discovery.base.reserved_keys.agents import is_loopback
+from discovery.base.text import brief
+from discovery.cli.explain import instances, obstacles
+from discovery.cli.explain.facts import Facts, Finding, Json
+from discovery.cli.explain.obstacles import Obstacle
 from discovery.client.instance import Instance
-from discovery.explain import instances, obstacles
-from discovery.explain.facts import Facts, Finding, Json
-from discovery.explain.obstacles import Obstacle
-from discovery.reserved_keys.agents import is_loopback
-from discovery.text import brief
 
 
 def diagnose(facts: Facts, resolves: bool | None) -> Iterator[Finding]:

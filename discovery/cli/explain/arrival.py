@@ -10,15 +10,15 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final, get_args
 
-from discovery.config.addresses import parse_ip
+from discovery.base.config.addresses import parse_ip
+from discovery.base.text import brief
+from discovery.base.traffic import container_meta, nat, reach
+from discovery.base.traffic.container_names import NO_PROJECT, UNKNOWN_PROJECT
+from discovery.base.traffic.hosts import Host
+from discovery.base.traffic.projects import CallerGroup
+from discovery.cli.explain import instances
+from discovery.cli.explain.facts import Facts, Finding, Json
 from discovery.containers.model import resolvers
-from discovery.explain import instances
-from discovery.explain.facts import Facts, Finding, Json
-from discovery.text import brief
-from discovery.traffic import container_meta, nat, reach
-from discovery.traffic.container_names import NO_PROJECT, UNKNOWN_PROJECT
-from discovery.traffic.hosts import Host
-from discovery.traffic.projects import CallerGroup
 
 _ON_THE_WAY: Final = frozenset(
     {

@@ -7,10 +7,10 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import Final
 
-from discovery.access import mesh
-from discovery.explain import instances
-from discovery.explain.facts import Facts, Finding, Json
-from discovery.text import brief
+from discovery.base.access import mesh
+from discovery.base.text import brief
+from discovery.cli.explain import instances
+from discovery.cli.explain.facts import Facts, Finding, Json
 
 _COMMAND_CHARS_MAX: Final = 500  # a longer one would be cut off in the output
 _CUT_OFF: Final = "A sidecar that has no contact with a leader keeps the callers that it last knew."

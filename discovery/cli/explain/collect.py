@@ -16,28 +16,28 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import quote
 
-from discovery import limits
-from discovery.access import mesh
+from discovery.base import limits
+from discovery.base.access import mesh
+from discovery.base.config.addresses import parse_ip
+from discovery.base.model import OWN_SERVICE, STATUSES, is_instance_id, is_name
+from discovery.base.naming import environments, sites
+from discovery.base.naming.zones import CONSUL_ZONE
+from discovery.base.reserved_keys import catalog_names, service_addresses
+from discovery.base.retry import server_list
+from discovery.base.syntax import inputs, resolv_conf
+from discovery.base.system import dns_probe, threads, user_files
+from discovery.base.traffic import reach
+from discovery.base.traffic.container_names import ContainerNames
+from discovery.base.traffic.hosts import Host as ClusterHost
+from discovery.base.traffic.projects import PROJECT
+from discovery.base.traffic.selection import Position
+from discovery.cli.explain import instances, mirrors, policy, projects, syncs, target
+from discovery.cli.explain.facts import Facts, Gap, Host, Json, Lookup
+from discovery.cli.explain.obstacles import Fleet
+from discovery.cli.explain.target import Target
 from discovery.client import http
 from discovery.client.protocol import Unreachable
 from discovery.client.service_state import parse_default_min_healthy
-from discovery.config.addresses import parse_ip
-from discovery.explain import instances, mirrors, policy, projects, syncs, target
-from discovery.explain.facts import Facts, Gap, Host, Json, Lookup
-from discovery.explain.obstacles import Fleet
-from discovery.explain.target import Target
-from discovery.model import OWN_SERVICE, STATUSES, is_instance_id, is_name
-from discovery.naming import environments, sites
-from discovery.naming.zones import CONSUL_ZONE
-from discovery.reserved_keys import consul_names, service_addresses
-from discovery.retry import server_list
-from discovery.syntax import inputs, resolv_conf
-from discovery.system import dns_probe, threads, user_files
-from discovery.traffic import reach
-from discovery.traffic.container_names import ContainerNames
-from discovery.traffic.hosts import Host as ClusterHost
-from discovery.traffic.projects import PROJECT
-from discovery.traffic.selection import Position
 
 INSTANCES_MAX: Final = 1_000
 EVENTS_MAX: Final = 200
@@ -344,7 +344,7 @@ class Collector:
 
     def _is_extra_zone(self, zone: str) -> bool:
         """Return whether a zone lacks the Consul servers' name. Without ``zone``, the response does not tell."""
-        response = self._get(http.path("resolve"), name=f"{consul_names.SERVER_SERVICE}.service.{zone}") or {}
+        response = self._get(http.path("resolve"), name=f"{catalog_names.SERVER_SERVICE}.service.{zone}") or {}
         return "zone" in response and ("source" in response or response["rcode"] != "NOERROR")
 
     def _is_zone(self, name: str) -> bool | None:
@@ -482,9 +482,9 @@ class Collector:
         typed = self._facts.target
         names: tuple[str, ...] = (typed.service,)
         if typed.consul_zone:
-            names = consul_names.labels(typed.service)
-        elif typed.namespace == consul_names.NAMESPACE:
-            names = tuple(dict.fromkeys((typed.service, consul_names.label(typed.service))))
+            names = catalog_names.labels(typed.service)
+        elif typed.namespace == catalog_names.NAMESPACE:
+            names = tuple(dict.fromkeys((typed.service, catalog_names.label(typed.service))))
         gaps = len(facts.gaps)
         found = names[0]
         for name in names:
@@ -616,7 +616,7 @@ class Collector:
     def _service_names(self, namespaces: list[str]) -> None:
         own = self._facts.target.namespace
         related = (*environments.variants(own, namespaces), *target.similar(own, namespaces))
-        likely = [name for name in (own, *related, consul_names.NAMESPACE) if name in namespaces]
+        likely = [name for name in (own, *related, catalog_names.NAMESPACE) if name in namespaces]
         local = [name for name in dict.fromkeys([*likely, *namespaces]) if not sites.is_mirror(name)]
         for namespace in local[:NAMESPACES_SEARCHED_MAX]:
             limit = limits.LIST_LIMIT_MAX if namespace == own else limits.LIST_LIMIT_DEFAULT

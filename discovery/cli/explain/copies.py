@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
-from discovery.model import REPLICATED
+from discovery.base.model import REPLICATED
 
 STILL_RUNS: Final = "An inactive copy keeps running its own work, and its host and its published ports still reach it."
 

@@ -9,10 +9,14 @@ from dataclasses import dataclass
 from http import HTTPStatus
 from typing import Final
 
-from discovery import feature_levels, limits
-from discovery.access import mesh
-from discovery.conditions import OF_CLUSTER
-from discovery.explain import (
+from discovery.base import feature_levels, limits
+from discovery.base.access import mesh
+from discovery.base.conditions import OF_CLUSTER
+from discovery.base.naming import sites
+from discovery.base.reserved_keys import catalog_names
+from discovery.base.text import brief
+from discovery.base.traffic.projects import PROJECT
+from discovery.cli.explain import (
     addresses,
     calls,
     copies,
@@ -25,17 +29,13 @@ from discovery.explain import (
     service_address,
     suspects,
 )
-from discovery.explain.calls import MeshReport
-from discovery.explain.facts import Facts, Finding, Host, Json
-from discovery.explain.instances import InstanceReport
-from discovery.explain.policy import SelectionReport
-from discovery.explain.projects import CallReport
-from discovery.explain.target import SIMILAR_MAX, similar
-from discovery.naming import sites
-from discovery.registry import lost_data
-from discovery.reserved_keys import consul_names
-from discovery.text import brief
-from discovery.traffic.projects import PROJECT
+from discovery.cli.explain.calls import MeshReport
+from discovery.cli.explain.facts import Facts, Finding, Host, Json
+from discovery.cli.explain.instances import InstanceReport
+from discovery.cli.explain.policy import SelectionReport
+from discovery.cli.explain.projects import CallReport
+from discovery.cli.explain.target import SIMILAR_MAX, similar
+from discovery.cluster.registry import lost_data
 
 REMOVALS_MAX: Final = 5
 CONDITIONS_MAX: Final = 5
@@ -266,7 +266,7 @@ def _similar(facts: Facts) -> list[str]:
     for path in facts.known_names:
         by_service.setdefault(path.partition("/")[2], []).append(path)
     stem = target.service.replace("_", "-")
-    exact = [name for name in (target.service, consul_names.label(target.service), stem) if name in by_service]
+    exact = [name for name in (target.service, catalog_names.label(target.service), stem) if name in by_service]
     longer = sorted(name for name in by_service if name.startswith(f"{stem}-"))
     services = dict.fromkeys([*exact, *similar(target.service, by_service), *longer])
     return [path for service in services for path in by_service[service]][:SIMILAR_MAX]
@@ -292,7 +292,7 @@ def _about_server(facts: Facts) -> Iterator[Finding]:
         if gap.status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
             target = facts.target
             needs_all = gap.what == "the DNS answer" and (target.consul_zone or not target.service)
-            rule = "read" if needs_all else f"read:{target.path if target.service else consul_names.NAMESPACE}"
+            rule = "read" if needs_all else f"read:{target.path if target.service else catalog_names.NAMESPACE}"
             remedy = f"Pass --token-file with a token that has the rule {rule}. DNS queries themselves need no token."
             yield Finding("warning", "permission", message, remedy)
         elif gap.status == HTTPStatus.BAD_REQUEST:

@@ -5,12 +5,12 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
-from discovery.explain.obstacles import Fleet
-from discovery.explain.target import Target
-from discovery.service_settings import RULES
-from discovery.traffic.name_servers import NameServer
-from discovery.traffic.reach import Viewpoint
-from discovery.traffic.selection import Position
+from discovery.base.service_settings import RULES
+from discovery.base.traffic.name_servers import NameServer
+from discovery.base.traffic.reach import Viewpoint
+from discovery.base.traffic.selection import Position
+from discovery.cli.explain.obstacles import Fleet
+from discovery.cli.explain.target import Target
 
 Json = dict[str, Any]
 """An object as the HTTP API returns it."""

@@ -6,7 +6,7 @@ import shlex
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from discovery.text import brief
+from discovery.base.text import brief
 
 _COMMANDS: Final = {
     "drain": "discovery undrain {namespace}/{service}/{id}",

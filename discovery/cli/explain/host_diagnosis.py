@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from discovery.config.addresses import parse_ip
-from discovery.explain import instances
-from discovery.explain.facts import Facts, Finding, Host, Json, Lookup
-from discovery.model import is_host_name
-from discovery.naming.private_names import SHORT_NAMES_DOMAIN
-from discovery.syntax import inputs
-from discovery.text import brief
+from discovery.base.config.addresses import parse_ip
+from discovery.base.model import is_host_name
+from discovery.base.naming.private_names import SHORT_NAMES_DOMAIN
+from discovery.base.syntax import inputs
+from discovery.base.text import brief
+from discovery.cli.explain import instances
+from discovery.cli.explain.facts import Facts, Finding, Host, Json, Lookup
 
 DNS_PORT: Final = 53
 RESOLVED_STUBS: Final = frozenset({"127.0.0.53", "127.0.0.54"})

@@ -9,16 +9,16 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final
 
+from discovery.base.model import REPLICATED, Mirror, Port
+from discovery.base.model import Instance as Spec
+from discovery.base.naming import sites
+from discovery.base.traffic import health, meta_keys, projects
+from discovery.base.traffic.reach import CLUSTER_ADDRESS, CLUSTER_PORTS, CONTAINER_ID, Reach
+from discovery.cli.explain import suspects
+from discovery.cli.explain.facts import Facts, Json
+from discovery.cli.explain.target import Target
 from discovery.client.instance import Instance, reach_of
 from discovery.dns.protocol import name as dns_name
-from discovery.explain import suspects
-from discovery.explain.facts import Facts, Json
-from discovery.explain.target import Target
-from discovery.model import REPLICATED, Mirror, Port
-from discovery.model import Instance as Spec
-from discovery.naming import sites
-from discovery.traffic import health, meta_keys, projects
-from discovery.traffic.reach import CLUSTER_ADDRESS, CLUSTER_PORTS, CONTAINER_ID, Reach
 
 _HOLD: Final = re.compile(r"status .*(draining|maintenance)")  # the event of a hold says nothing about checks
 LISTED_MAX: Final = 20
@@ -60,7 +60,7 @@ class InstanceReport:
 
 
 def spec(view: Json) -> Spec:
-    """Convert an instance from the API to what the rules in :mod:`discovery.traffic` read."""
+    """Convert an instance from the API to what the rules in :mod:`discovery.base.traffic` read."""
     return Spec(
         view["namespace"],
         view["service"],

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from discovery.explain import instances
-from discovery.explain.facts import Facts, Finding, Json
-from discovery.model import Instance
-from discovery.naming import sites
-from discovery.reserved_keys import sync_keys
-from discovery.text import brief
-from discovery.traffic import selection
+from discovery.base.model import Instance
+from discovery.base.naming import sites
+from discovery.base.reserved_keys import sync_keys
+from discovery.base.text import brief
+from discovery.base.traffic import selection
+from discovery.cli.explain import instances
+from discovery.cli.explain.facts import Facts, Finding, Json
 
 _STALE_REMEDY = "Run discovery sync status. The last known instances are kept for the sync's --keep-stale."
 

@@ -1,6 +1,6 @@
 """Find out why calls from one host cannot arrive at an instance on another, for ``explain`` and ``status``. No I/O.
 
-:mod:`discovery.traffic.reach` decides which address a caller gets. This module judges its result.
+:mod:`discovery.base.traffic.reach` decides which address a caller gets. This module judges its result.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ from typing import Any, Final, Literal
 
 import msgspec
 
+from discovery.base.traffic import container_meta, projects, reach
+from discovery.base.traffic.hosts import Host, HostNetwork, Hosts
+from discovery.base.traffic.projects import ContainerService
+from discovery.base.traffic.reach import Viewpoint
 from discovery.client.instance import Instance, reach_of
-from discovery.traffic import container_meta, projects, reach
-from discovery.traffic.hosts import Host, HostNetwork, Hosts
-from discovery.traffic.projects import ContainerService
-from discovery.traffic.reach import Viewpoint
 
 Obstacle = Literal[
     "withheld",

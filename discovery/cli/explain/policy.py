@@ -9,14 +9,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 
+from discovery.base.text import brief
+from discovery.base.traffic.selection import Position, select
+from discovery.base.traffic.selection_outcome import outcomes
+from discovery.cli.explain import instances
+from discovery.cli.explain.facts import Facts, Finding, Json
+from discovery.cli.explain.target import similar
 from discovery.client.instance import Instance, seen_from
 from discovery.client.service_state import ServiceSettings
-from discovery.explain import instances
-from discovery.explain.facts import Facts, Finding, Json
-from discovery.explain.target import similar
-from discovery.text import brief
-from discovery.traffic.selection import Position, select
-from discovery.traffic.selection_outcome import outcomes
 
 
 @dataclass(frozen=True)

@@ -1,6 +1,6 @@
 """Explain who may call the containers of private projects and environments, and why a call is refused. No I/O.
 
-The rule is :func:`discovery.traffic.projects.decide`. A call in the mesh is left to :mod:`.calls`.
+The rule is :func:`discovery.base.traffic.projects.decide`. A call in the mesh is left to :mod:`.calls`.
 """
 
 from __future__ import annotations
@@ -10,15 +10,15 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import Final, Literal, NamedTuple
 
+from discovery.base.model import REPLICATED
+from discovery.base.naming.environments import namespace_in
+from discovery.base.text import brief
+from discovery.base.traffic import container_meta, projects, reach
+from discovery.base.traffic.hosts import Host
+from discovery.base.traffic.projects import ALLOWING, EVERY, CallerGroup, Opening, PrivateContainer
+from discovery.cli.explain import arrival, calls, copies, instances, obstacles
+from discovery.cli.explain.facts import Facts, Finding, Json
 from discovery.client.instance import Instance
-from discovery.explain import arrival, calls, copies, instances, obstacles
-from discovery.explain.facts import Facts, Finding, Json
-from discovery.model import REPLICATED
-from discovery.naming.environments import namespace_in
-from discovery.text import brief
-from discovery.traffic import container_meta, projects, reach
-from discovery.traffic.hosts import Host
-from discovery.traffic.projects import ALLOWING, EVERY, CallerGroup, Opening, PrivateContainer
 
 _ANY_OTHER_PORT: Final = ""  # no container has it as an open port
 _Identity = CallerGroup | Literal["host"] | None

@@ -1,6 +1,6 @@
 """Report the address of a service, or why it has none, and the instances that it cannot reach. No I/O.
 
-The rules are in :mod:`discovery.traffic.balancing`.
+The rules are in :mod:`discovery.base.traffic.balancing`.
 """
 
 from __future__ import annotations
@@ -8,12 +8,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from discovery.explain import instances, obstacles
-from discovery.explain.facts import Facts, Finding, Json
-from discovery.model import Service
-from discovery.text import brief
-from discovery.traffic import balancing, container_meta
-from discovery.traffic.reach import CLUSTER_ADDRESS
+from discovery.base.model import Service
+from discovery.base.text import brief
+from discovery.base.traffic import balancing, container_meta
+from discovery.base.traffic.reach import CLUSTER_ADDRESS
+from discovery.cli.explain import instances, obstacles
+from discovery.cli.explain.facts import Facts, Finding, Json
 
 _ADD_OVERLAY: Final = "Run `discovery overlay add` on {host} (docs/guides/containers.md)."
 _OF_SERVICE: Final = {

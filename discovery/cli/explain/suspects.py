@@ -1,6 +1,6 @@
 """The remedy for each mark of a suspect instance, for ``status`` and ``explain``. No I/O.
 
-Only :mod:`discovery.traffic.selection` says whether a mark hides its instance.
+Only :mod:`discovery.base.traffic.selection` says whether a mark hides its instance.
 """
 
 from __future__ import annotations
@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from discovery.traffic import marks
+from discovery.base.traffic import marks
 
 REASONS: Final[Mapping[str, str]] = {str(mark): reason for mark, reason in marks.REASONS.items()}
 REMEDIES: Final[Mapping[str, str]] = {

@@ -11,13 +11,13 @@ from dataclasses import dataclass, replace
 from typing import Any, Final, Literal
 from urllib.parse import urlsplit
 
-from discovery.access import mesh
+from discovery.base.access import mesh
+from discovery.base.model import OWN_SERVICE
+from discovery.base.naming import sites
+from discovery.base.naming.private_names import SHORT_NAMES_DOMAIN
+from discovery.base.reserved_keys import catalog_names
+from discovery.base.syntax import inputs
 from discovery.dns.protocol import name as dns_name
-from discovery.model import OWN_SERVICE
-from discovery.naming import sites
-from discovery.naming.private_names import SHORT_NAMES_DOMAIN
-from discovery.reserved_keys import consul_names
-from discovery.syntax import inputs
 
 Kind = Literal["service", "node", "query", "static", "other", "outside"]
 """``static`` has static records. ``other`` is any further name in our zones, such as a reverse name or the apex."""
@@ -267,5 +267,7 @@ def _is_consul_kind(label: str) -> bool:
 
 def with_consul_service(target: Target, name: str) -> Target:
     """Return the target with the service that has this name in the Consul API."""
-    namespace, service = OWN_SERVICE if name == consul_names.SERVER_SERVICE else (consul_names.NAMESPACE, name.lower())
+    namespace, service = (
+        OWN_SERVICE if name == catalog_names.SERVER_SERVICE else (catalog_names.NAMESPACE, name.lower())
+    )
     return replace(target, namespace=namespace, service=service)

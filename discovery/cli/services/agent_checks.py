@@ -8,10 +8,10 @@ from typing import Any, Final
 
 import click
 
+from discovery.base.model import ON_FAILURE
+from discovery.base.syntax import inputs
 from discovery.cli.common import options
 from discovery.cli.common.command import as_usage_error
-from discovery.model import ON_FAILURE
-from discovery.syntax import inputs
 
 _TYPES: Final = ("http", "https", "tcp", "grpc")
 _HTTP: Final = ("http", "https")

@@ -8,10 +8,10 @@ from typing import Final
 
 import click
 
+from discovery.base.naming import environments
 from discovery.cli.common import callers, options, output, targets
 from discovery.cli.common.command import Command, is_given
 from discovery.client import http
-from discovery.naming import environments
 
 UNSEEN: Final = (
     "hosts do not see calls that Docker carries on one bridge, or calls to a published port or a program's own address"

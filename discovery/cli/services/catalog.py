@@ -11,18 +11,18 @@ from typing import Any, Final
 
 import click
 
-from discovery import limits
+from discovery.base import limits
+from discovery.base.model import CONTAINER_NAME, STATUSES
+from discovery.base.naming import sites
+from discovery.base.syntax import inputs
+from discovery.base.text import printable
+from discovery.base.traffic.reach import CLUSTER_ADDRESS
 from discovery.cli.common import aliases, options, output, targets
 from discovery.cli.common.command import Command, is_given
+from discovery.cli.explain import syncs
 from discovery.cli.services import listing
 from discovery.client import http
 from discovery.client.service_names import Service, is_qualified
-from discovery.explain import syncs
-from discovery.model import CONTAINER_NAME, STATUSES
-from discovery.naming import sites
-from discovery.syntax import inputs
-from discovery.text import printable
-from discovery.traffic.reach import CLUSTER_ADDRESS
 
 
 def _parse_site(ctx: click.Context, param: click.Parameter, value: str | None) -> str:

@@ -14,13 +14,13 @@ from dataclasses import dataclass
 from http import HTTPStatus
 from typing import Any
 
-from discovery import limits
+from discovery.base import limits
+from discovery.base.system.host import has_address
+from discovery.base.validation import address_rules
 from discovery.cli.common import output
 from discovery.client.http import Body, Client, Response, Unreachable, with_query
 from discovery.client.protocol import CONNECT_TIMEOUT_S
 from discovery.client.service_names import Service
-from discovery.system.host import has_address
-from discovery.validation import address_rules
 
 Instance = Mapping[str, Any]
 

@@ -9,17 +9,17 @@ from typing import Any, Final, NamedTuple
 
 import click
 
+from discovery.base.model import OWN_SERVICE, HoldKind
+from discovery.base.naming import sites
+from discovery.base.traffic import reach
+from discovery.base.traffic.holds import STATUS_OF
+from discovery.base.validation import number_rules
 from discovery.cli.common import callers, options, output, targets
 from discovery.cli.common.command import Command, Group, is_given
+from discovery.cli.explain.holds import describe, end_command
 from discovery.cli.services import listing
 from discovery.client import http
 from discovery.client.service_names import Service
-from discovery.explain.holds import describe, end_command
-from discovery.model import OWN_SERVICE, HoldKind
-from discovery.naming import sites
-from discovery.traffic import reach
-from discovery.traffic.holds import STATUS_OF
-from discovery.validation import number_rules
 
 _ABSENT: Final = "not registered"
 _IDS_CHARS_MAX: Final = 60

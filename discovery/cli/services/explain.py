@@ -12,17 +12,17 @@ from typing import Final
 
 import click
 
-from discovery.access import mesh
+from discovery.base.access import mesh
+from discovery.base.syntax import inputs
+from discovery.base.traffic import reach
+from discovery.base.traffic.selection import Position
+from discovery.base.validation import address_rules, name_rules
 from discovery.cli.common import callers, options, output
 from discovery.cli.common.command import Command
+from discovery.cli.explain import collect, diagnosis, target
+from discovery.cli.explain.collect import Collector
 from discovery.cli.services import explain_text
 from discovery.client.http import Client
-from discovery.explain import collect, diagnosis, target
-from discovery.explain.collect import Collector
-from discovery.syntax import inputs
-from discovery.traffic import reach
-from discovery.traffic.selection import Position
-from discovery.validation import address_rules, name_rules
 
 NAME_CHARS_MAX: Final = 300  # a DNS name has 253, but NAMESPACE/SERVICE/ID can be longer
 

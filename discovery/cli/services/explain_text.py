@@ -6,13 +6,13 @@ import textwrap
 from collections.abc import Iterable, Iterator
 from typing import Final
 
+from discovery.base.text import brief, printable
 from discovery.cli.common import callers, output
-from discovery.explain import policy
-from discovery.explain.diagnosis import Explanation
-from discovery.explain.facts import Finding, Host, Json
-from discovery.explain.host_diagnosis import is_about_resolver
-from discovery.explain.instances import InstanceReport, has_failed_probe
-from discovery.text import brief, printable
+from discovery.cli.explain import policy
+from discovery.cli.explain.diagnosis import Explanation
+from discovery.cli.explain.facts import Finding, Host, Json
+from discovery.cli.explain.host_diagnosis import is_about_resolver
+from discovery.cli.explain.instances import InstanceReport, has_failed_probe
 
 RECORDS_MAX: Final = 10
 LINE_CHARS_MAX: Final = 600

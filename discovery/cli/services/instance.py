@@ -11,11 +11,11 @@ from typing import Any, Final
 
 import click
 
+from discovery.base.model import STATUSES
 from discovery.cli.common import options, output, targets
 from discovery.cli.common.command import CONNECTION_SECTION, Command
 from discovery.cli.services import agent_checks, defaults
 from discovery.client import http
-from discovery.model import STATUSES
 
 ATTEMPTS_MAX: Final = 5
 OPTIONAL_FIELDS: Final = ("hostname", "weight", "priority", "dns_ttl", "status", "host", "locality")

@@ -12,15 +12,15 @@ from typing import Any, Final
 
 import click
 
-from discovery import limits
+from discovery.base import limits
+from discovery.base.reserved_keys import catalog_names, core_keys, kv_entry, own_keys
+from discovery.base.system import user_files
+from discovery.base.text import counted
 from discovery.cli.common import options, output
 from discovery.cli.common.command import Group, as_usage_error
 from discovery.cli.common.targets import key_path
 from discovery.cli.services import kv_space, kv_transfer
 from discovery.client import http
-from discovery.reserved_keys import consul_names, core_keys, kv_entry, own_keys
-from discovery.system import user_files
-from discovery.text import counted
 
 _TOO_MANY_KEYS: Final = 413
 ATTEMPTS_MAX: Final = 10
@@ -197,7 +197,7 @@ def _check_scope(key: str | None, prefix: bool, consul: bool, delete_all: bool) 
     if prefix and not key.strip("/"):
         danger = f"the prefix {key!r} is what an unset variable leaves of a folder"
     elif prefix and not consul and core_keys.covers_consul_kv(key):
-        danger = f"the prefix {key!r} also covers all Consul keys, which are stored under {consul_names.KV}"
+        danger = f"the prefix {key!r} also covers all Consul keys, which are stored under {catalog_names.KV}"
     if danger and not delete_all:
         raise click.UsageError(f"{danger}; use a longer one, or add --all")
     if delete_all and not danger:
@@ -215,7 +215,7 @@ def _confirm(prefix: str, stored: str, client: http.Client) -> None:
     spared = own_keys.spared_by(stored)
     keys = [item["key"] for page in pages for item in page["items"] if own_keys.find(item["key"]) not in spared]
     if keys:
-        of_consul = sum(key.startswith(consul_names.KV) for key in keys)
+        of_consul = sum(key.startswith(catalog_names.KV) for key in keys)
         amount = counted(len(keys), "key") + (f" ({of_consul} of Consul)" if of_consul else "")
         if records := sum(own_keys.find(key) is not None for key in keys):
             output.warn(f"{records} of these keys hold the state of discovery itself")
@@ -248,7 +248,7 @@ def list_(prefix: str, consul: bool, after: str | None, as_json: bool, client: h
     body = options.read(client, path, prefix="true", after=after, **query)
     if consul:
         body["items"] = list(map(kv_space.as_consul, body["items"]))
-        body |= {"next": consul_names.kv_name(body["next"])} if "next" in body else {}
+        body |= {"next": catalog_names.kv_name(body["next"])} if "next" in body else {}
     if as_json:
         output.print_json(body)
         return

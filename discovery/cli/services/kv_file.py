@@ -8,9 +8,9 @@ import re
 from collections.abc import Iterable, Iterator
 from typing import Any, Final, NamedTuple
 
-from discovery import limits
-from discovery.reserved_keys import consul_names, core_keys, own_keys
-from discovery.validation import key_rules
+from discovery.base import limits
+from discovery.base.reserved_keys import catalog_names, core_keys, own_keys
+from discovery.base.validation import key_rules
 
 CONSUL_KEY_BYTES_MAX: Final = 4_096
 BATCH_BYTES_MAX: Final = 256 * 1024  # a larger entry is a batch of its own
@@ -153,8 +153,8 @@ def is_cluster_state(key: str) -> bool:
 def _validate_native(entry: Entry) -> None:
     if entry.flags:
         raise InvalidExport("has flags, which only Consul keys can store; pass --consul")
-    if entry.key.startswith(consul_names.KV):
-        raise InvalidExport(f"native keys under {consul_names.KV} belong to the Consul API; pass --consul or --prefix")
+    if entry.key.startswith(catalog_names.KV):
+        raise InvalidExport(f"native keys under {catalog_names.KV} belong to the Consul API; pass --consul or --prefix")
     if is_cluster_state(entry.key):
         raise InvalidExport("is one of discovery's own keys; pass --prefix, or restore a backup instead")
     if errors := key_rules.key(entry.key):
@@ -164,7 +164,7 @@ def _validate_native(entry: Entry) -> None:
 
 
 def _validate_consul(entry: Entry) -> None:
-    if len(consul_names.kv_key(entry.key).encode()) - len(consul_names.KV) > CONSUL_KEY_BYTES_MAX:
+    if len(catalog_names.kv_key(entry.key).encode()) - len(catalog_names.KV) > CONSUL_KEY_BYTES_MAX:
         raise InvalidExport(f"key must be at most {CONSUL_KEY_BYTES_MAX} bytes")
 
 

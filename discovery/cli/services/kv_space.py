@@ -8,9 +8,9 @@ from typing import Any
 
 import click
 
+from discovery.base.model import KeyRecord
+from discovery.base.reserved_keys import catalog_names, kv_entry
 from discovery.cli.common import output
-from discovery.model import KeyRecord
-from discovery.reserved_keys import consul_names, kv_entry
 
 option = click.option("--consul", is_flag=True, help="Use the keys of the Consul API (/v1/kv) instead of native keys")
 
@@ -21,7 +21,7 @@ def stored(key: str, consul: bool, prefix: bool = False) -> str:
         return key
     if not key and not prefix:
         raise click.UsageError("KEY must not be empty")
-    return consul_names.kv_prefixes(key)[0] if prefix else consul_names.kv_key(key)
+    return catalog_names.kv_prefixes(key)[0] if prefix else catalog_names.kv_key(key)
 
 
 def entry(value: bytes) -> kv_entry.KVEntry:
@@ -33,7 +33,7 @@ def as_consul(item: Mapping[str, Any]) -> dict[str, Any]:
     """Return an item of a list or a watch with the name, value and flags that Consul clients see."""
     view = dict(item)
     if "key" in item:
-        view["key"] = consul_names.kv_name(item["key"])
+        view["key"] = catalog_names.kv_name(item["key"])
     if "value_base64" in item:
         decoded = entry(base64.b64decode(item["value_base64"]))
         view |= {"value_base64": base64.b64encode(decoded.value).decode(), "flags": decoded.flags}
@@ -42,6 +42,6 @@ def as_consul(item: Mapping[str, Any]) -> dict[str, Any]:
 
 def note_if_stored_form(key: str, consul: bool) -> None:
     """Point out ``--consul`` to a user who addresses a Consul key by its native name."""
-    if not consul and key.startswith(consul_names.KV):
-        name = consul_names.kv_name(key)
+    if not consul and key.startswith(catalog_names.KV):
+        name = catalog_names.kv_name(key)
         output.hint(f"this is the stored form of a Consul key, with its flags and lock; use --consul and {name!r}")

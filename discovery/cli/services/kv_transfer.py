@@ -12,7 +12,10 @@ from typing import Final
 
 import click
 
-from discovery import limits
+from discovery.base import limits
+from discovery.base.reserved_keys import catalog_names, own_keys
+from discovery.base.system import user_files
+from discovery.base.text import counted, printable
 from discovery.cli.common import options, output, targets
 from discovery.cli.common.command import Command
 from discovery.cli.common.progress import Progress
@@ -21,9 +24,6 @@ from discovery.cli.services.kv_file import Entry
 from discovery.client import http
 from discovery.client.problem import format_problem, format_reason
 from discovery.client.protocol import OUTCOME_UNKNOWN
-from discovery.reserved_keys import consul_names, own_keys
-from discovery.system import user_files
-from discovery.text import counted, printable
 
 _LINE_BYTES_MAX: Final = 2 * limits.CONSUL_STORED_VALUE_BYTES_MAX
 _STALE_HINT: Final = "without a quorum, pass --stale to export the server's own copy"
@@ -45,8 +45,8 @@ def export(prefix: str, consul: bool, stale: bool, as_json: bool, client: http.C
     """
     if consul:
         entries = _export_consul(prefix, stale, client)
-    elif prefix.startswith(consul_names.KV):
-        raise click.UsageError(f"keys under {consul_names.KV} belong to the Consul API; export them with --consul")
+    elif prefix.startswith(catalog_names.KV):
+        raise click.UsageError(f"keys under {catalog_names.KV} belong to the Consul API; export them with --consul")
     elif kv_file.is_cluster_state(prefix):
         raise click.UsageError("that prefix has discovery's own keys; back them up with `discovery snapshot save`")
     else:
@@ -55,7 +55,7 @@ def export(prefix: str, consul: bool, stale: bool, as_json: bool, client: http.C
         entries = [Entry(key, value) for key, (value, leased) in native.items() if not leased]
         if leased_count := len(native) - len(entries):
             output.note(f"note: left out {counted(leased_count, 'key')} with a lease")
-        if consul_count := sum(key.startswith(consul_names.KV) for key in keys):
+        if consul_count := sum(key.startswith(catalog_names.KV) for key in keys):
             output.note(f"note: left out {counted(consul_count, 'Consul key')}; export Consul keys with --consul")
     if not entries:
         output.note(f"note: no {'Consul' if consul else 'native'} keys to export{'' if consul else '; see --consul'}")
@@ -67,18 +67,18 @@ def export(prefix: str, consul: bool, stale: bool, as_json: bool, client: http.C
 
 def _is_native(prefix: str, key: str) -> bool:
     """Return whether an export of native keys has a key. Not every server leaves out the product's own keys."""
-    if key.startswith(consul_names.KV) or kv_file.is_cluster_state(key):
+    if key.startswith(catalog_names.KV) or kv_file.is_cluster_state(key):
         return False
     return not own_keys.is_hidden_from(prefix, key)
 
 
 def _export_consul(prefix: str, stale: bool, client: http.Client) -> list[Entry]:
     entries = []
-    stored_prefix, *others = consul_names.kv_prefixes(prefix)
+    stored_prefix, *others = catalog_names.kv_prefixes(prefix)
     if others:
         stored_prefix = stored_prefix[: stored_prefix.rindex("/") + 1]  # they differ only in their last segment
     for stored, (value, _) in _read_keys(stored_prefix, stale, client).items():
-        if (key := consul_names.kv_name(stored)).startswith(prefix):
+        if (key := catalog_names.kv_name(stored)).startswith(prefix):
             entry = kv_space.entry(value)
             entries.append(Entry(key, entry.value, entry.flags))
     return entries

@@ -11,14 +11,14 @@ from collections.abc import Callable, Mapping, Sequence
 from http import HTTPStatus
 from typing import Any, Final
 
-from discovery import limits
+from discovery.base import limits
+from discovery.base.model import CONTAINER_HOST, STATUSES
+from discovery.base.naming import environments
+from discovery.base.traffic.reach import CLUSTER_ADDRESS, CONTAINER_ID, HOST_ADDRESS
+from discovery.base.validation import address_rules
 from discovery.cli.common import options, output
 from discovery.client import http
 from discovery.client.service_names import Service
-from discovery.model import CONTAINER_HOST, STATUSES
-from discovery.naming import environments
-from discovery.traffic.reach import CLUSTER_ADDRESS, CONTAINER_ID, HOST_ADDRESS
-from discovery.validation import address_rules
 
 Filter = Callable[[Mapping[str, Any]], bool]
 
@@ -112,7 +112,7 @@ def add_reasons(client: http.Client, entries: Sequence[dict[str, Any]]) -> None:
             by_service.setdefault(service, []).append(instance)
             instance["reason"] = f"see `discovery explain {output.instance_name(instance)}`"
     for service, members in list(by_service.items())[:EXPLAINED_SERVICES_MAX]:
-        from discovery.explain import instances
+        from discovery.cli.explain import instances
 
         first = {instance["id"]: instance for instance in members[: instances.LISTED_MAX]}
         results = options.read_optional(client, service.path("checks"), id=",".join(first)) or {}
@@ -134,7 +134,7 @@ def hint_if_unknown(client: http.Client, service: Service) -> None:
     """If a service does not exist, say what became of it or which names are similar, as ``explain`` does."""
     with contextlib.suppress(http.Unreachable):
         if client.get(service.path()).status == HTTPStatus.NOT_FOUND:
-            from discovery.explain import collect, diagnosis
+            from discovery.cli.explain import collect, diagnosis
 
             if hint := environment_hint(client, service.namespace):
                 output.hint(hint)

@@ -8,15 +8,15 @@ from typing import Any, Final
 
 import click
 
+from discovery.base.model import REPLICATED, is_name
+from discovery.base.naming import environments
+from discovery.base.syntax import inputs
+from discovery.base.text import brief
 from discovery.cli.common import options, output
 from discovery.cli.common.command import Group
+from discovery.cli.explain import copies
 from discovery.client import http
 from discovery.containers.model import compose
-from discovery.explain import copies
-from discovery.model import REPLICATED, is_name
-from discovery.naming import environments
-from discovery.syntax import inputs
-from discovery.text import brief
 
 PATH: Final = http.path("projects")
 
@@ -118,7 +118,7 @@ def _choices(namespace: str, active: Sequence[str], replicated: Sequence[str]) -
 
 
 def _hint_at_similar(name: str, names: Sequence[str]) -> None:
-    from discovery.explain.target import similar
+    from discovery.cli.explain.target import similar
 
     others = [each for each in names if each != name]
     if guesses := environments.variants(name, others) or similar(name, others):

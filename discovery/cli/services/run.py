@@ -14,6 +14,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from discovery.base.model import Instance, Port
+from discovery.base.system.sd_notify import Notifier
+from discovery.base.traffic import meta_keys
+from discovery.base.validation import address_rules, field_errors, instance_rules, number_rules
 from discovery.cli.common import options, targets
 from discovery.cli.common.command import CONNECTION_SECTION, Command, as_usage_error
 from discovery.cli.services import agent_checks, defaults, instance, run_check, run_manager
@@ -24,14 +28,10 @@ from discovery.client.registration import KeepAlive, Registration
 from discovery.client.registration_state import DEREGISTER_TIMEOUT_S
 from discovery.client.servers import to_list
 from discovery.client.service_names import Service
-from discovery.mesh import SidecarError
-from discovery.model import Instance, Port
-from discovery.system.sd_notify import Notifier
-from discovery.traffic import meta_keys
-from discovery.validation import address_rules, field_errors, instance_rules, number_rules
+from discovery.integrations.envoy.mesh import SidecarError
 
 if TYPE_CHECKING:
-    from discovery.mesh.sidecar import Sidecar
+    from discovery.integrations.envoy.mesh.sidecar import Sidecar
 
 POLL_S: Final = 0.02  # used only while a signal is deferred
 RELOAD_AFTER_S: Final = 2.0  # --mesh-signal would end a command that has not yet installed its handler
@@ -247,7 +247,7 @@ def _create_sidecar(
     client: Client,
 ) -> Sidecar:
     """Return a sidecar whose clients share the servers and the token of ``client``. Raises SidecarError."""
-    from discovery.mesh import plan, sidecar
+    from discovery.integrations.envoy.mesh import plan, sidecar
 
     def connect() -> Client:
         return Client(client.server_list, client.token, token_file=client.token_file)

@@ -15,13 +15,14 @@ from typing import Any, Final, NoReturn, Protocol
 
 import click
 
-from discovery import __version__, model
-from discovery.checks.http_messages import ResponseParser, encode_request
-from discovery.checks.redaction import public_url
+from discovery import __version__
+from discovery.base import model
+from discovery.base.credentials import client_tls
+from discovery.base.syntax import inputs
+from discovery.base.system.resources import Shortage, raise_if_shortage
 from discovery.cli.services import agent_checks
-from discovery.security import client_tls
-from discovery.syntax import inputs
-from discovery.system.resources import Shortage, raise_if_shortage
+from discovery.cluster.catalog.checks.redaction import public_url
+from discovery.host.checks.http_messages import ResponseParser, encode_request
 
 STARTUP_INTERVAL_S: Final = 0.25  # the longest check interval until the instance is first ready
 _READ_BYTES: Final = 4096

@@ -13,8 +13,8 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
-from discovery.syntax import inputs
-from discovery.system.sd_notify import Notifier
+from discovery.base.syntax import inputs
+from discovery.base.system.sd_notify import Notifier
 
 KILL_MODE_REMEDY: Final = "add KillMode=mixed to the [Service] section of the unit"
 ENGINE_TIMEOUT_S: Final = 10.0  # the default of Docker and Podman, which a container cannot read

@@ -18,7 +18,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from discovery.system import process
+from discovery.base.system import process
 
 TERMINATION_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT)
 UNFORWARDED_SIGNALS: Final = (

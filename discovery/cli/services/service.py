@@ -12,19 +12,19 @@ from typing import Any, Final
 import click
 from click.shell_completion import CompletionItem
 
-from discovery import limits, service_settings
-from discovery.access import mesh
+from discovery.base import limits, service_settings
+from discovery.base.access import mesh
+from discovery.base.model import REPLICATED
+from discovery.base.syntax import inputs
+from discovery.base.traffic import selection
 from discovery.cli.common import callers, options, output, targets
 from discovery.cli.common.command import CONNECTION_SECTION, Group
+from discovery.cli.explain import copies
 from discovery.cli.services import listing, split
 from discovery.client import http
 from discovery.client.instance import Instance
 from discovery.client.problem import format_problem
 from discovery.client.service_names import Service
-from discovery.explain import copies
-from discovery.model import REPLICATED
-from discovery.syntax import inputs
-from discovery.traffic import selection
 
 ATTEMPTS_MAX: Final = 10
 ADDRESS_POLLS_MAX: Final = 20

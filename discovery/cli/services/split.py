@@ -11,10 +11,10 @@ from typing import Any, Final, NamedTuple
 
 import click
 
-from discovery import limits
+from discovery.base import limits
+from discovery.base.traffic import selection
 from discovery.client.instance import Instance
 from discovery.client.service_state import ServiceSettings, ServiceState
-from discovery.traffic import selection
 
 SIMILARITY_MIN: Final = 0.7  # "gren" resembles "green", but "v3" does not resemble "v2"
 TAGS_SHOWN_MAX: Final = 5

@@ -16,7 +16,13 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from discovery.access import join_token
+from discovery.base.access import join_token
+from discovery.base.config.addresses import is_wildcard, parse_ip
+from discovery.base.config.loader import load
+from discovery.base.config.schema import Config
+from discovery.base.syntax import inputs
+from discovery.base.system import host, own_address, user_files
+from discovery.base.text import printable
 from discovery.cli.common.progress import Progress
 from discovery.cli.setup import configuration, overlay_runner, preflight, remote, runners, steps
 from discovery.cli.setup.errors import SetupError
@@ -24,17 +30,11 @@ from discovery.cli.setup.layout import Layout, rewrite
 from discovery.cli.setup.local import PROBE_TIMEOUT_S, LocalDaemon
 from discovery.client.http import Client, Unreachable, path, with_query
 from discovery.client.problem import format_problem
-from discovery.config.addresses import is_wildcard, parse_ip
-from discovery.config.loader import load
-from discovery.config.schema import Config
-from discovery.edge import removal
-from discovery.frontend import own_addresses
-from discovery.network.model import plan
-from discovery.raft.protocol.identity import Identity
+from discovery.cluster.raft.protocol.identity import Identity
+from discovery.containers.network.model import plan
+from discovery.daemon.edge import removal
+from discovery.daemon.frontend import own_addresses
 from discovery.security import ca
-from discovery.syntax import inputs
-from discovery.system import host, own_address, user_files
-from discovery.text import printable
 
 ATTEMPT_S: Final = 5.0
 FOLLOW_S: Final = 10.0  # the time for the cluster to accept a moved edge, and for its instances to follow

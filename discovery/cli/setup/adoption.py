@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from discovery.base.text import brief
+from discovery.base.traffic.projects import EVERY, Opening, PrivateContainer
 from discovery.cli.common import output
 from discovery.containers.model import compose
 from discovery.containers.model.container import Container, Inspected
 from discovery.containers.model.labels import DEFAULT_NAMESPACE
 from discovery.containers.model.selection import Sources, select_services
-from discovery.network.model.targets import labeled_or_exposed_ports, private_container
-from discovery.text import brief
-from discovery.traffic.projects import EVERY, Opening, PrivateContainer
+from discovery.containers.network.model.targets import labeled_or_exposed_ports, private_container
 
 _Service = tuple[PrivateContainer, tuple[str, ...]]  # with the ports that are open while it is not private
 

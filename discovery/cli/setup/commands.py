@@ -13,8 +13,16 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from discovery import limits
-from discovery.access import host_tokens, join_token
+from discovery.base import limits
+from discovery.base.access import host_tokens, join_token
+from discovery.base.errors import RegistryError
+from discovery.base.model import is_label
+from discovery.base.naming import environments
+from discovery.base.reserved_keys import overlay_blocks
+from discovery.base.reserved_keys.agents import LOCALITY_RULE, is_locality
+from discovery.base.syntax import inputs
+from discovery.base.system import own_address, user_files
+from discovery.base.text import brief
 from discovery.cli.common import options, output
 from discovery.cli.common.command import CONNECTION_SECTION, Command, as_usage_error
 from discovery.cli.common.progress import Progress
@@ -24,14 +32,6 @@ from discovery.cli.setup.layout import Layout, default_layout
 from discovery.cli.setup.resolver import decision as resolver_decision
 from discovery.client import profile
 from discovery.client.http import API, Client, Unreachable
-from discovery.errors import RegistryError
-from discovery.model import is_label
-from discovery.naming import environments
-from discovery.reserved_keys import overlay_blocks
-from discovery.reserved_keys.agents import LOCALITY_RULE, is_locality
-from discovery.syntax import inputs
-from discovery.system import own_address, user_files
-from discovery.text import brief
 
 if TYPE_CHECKING:
     from discovery.cli.setup.local import LocalDaemon
@@ -110,7 +110,7 @@ def _own_address(text: str) -> own_address.Choice:
 
 
 def _external_url(text: str) -> str:
-    from discovery.config.addresses import external_url  # imported late to keep --help and completion quick
+    from discovery.base.config.addresses import external_url  # imported late to keep --help and completion quick
 
     url = external_url(text)
     if not url.startswith("https://"):
@@ -599,9 +599,9 @@ def _settings(config_dir: Path | None, containers: Sequence[str] = (), **flags: 
 
 def _engines(values: Sequence[str], layout: Layout, systemd: bool) -> Sequence[str]:
     """Return the URLs of the engines that the values of ``--containers`` name."""
+    from discovery.base.config.addresses import is_engine_url
+    from discovery.base.config.spelling import engine_url
     from discovery.cli.setup import containers, runners
-    from discovery.config.addresses import is_engine_url
-    from discovery.config.spelling import engine_url
 
     with running(layout):
         urls = [value and engine_url(value) for value in values]

@@ -10,11 +10,11 @@ from typing import Final
 
 import tomlkit
 
+from discovery.base.config.addresses import parse_ip
+from discovery.base.config.schema import Config, Dns
+from discovery.base.syntax.inputs import join_host_port
 from discovery.cli.setup import toml_edit
 from discovery.cli.setup.layout import Layout
-from discovery.config.addresses import parse_ip
-from discovery.config.schema import Config, Dns
-from discovery.syntax.inputs import join_host_port
 
 LOOPBACK: Final = "127.0.0.1"
 HEADER: Final = (

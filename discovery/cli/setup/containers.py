@@ -9,22 +9,22 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
+from discovery.base.conditions import Condition
+from discovery.base.config.addresses import parse_ip
+from discovery.base.config.loader import load
+from discovery.base.config.schema import Config
+from discovery.base.config.upstreams import DNS_PORT
+from discovery.base.errors import ConfigError
+from discovery.base.syntax.inputs import join_host_port
+from discovery.base.system import host
 from discovery.cli.common import output
 from discovery.cli.setup import engine_setting, engine_survey, name_servers, preflight, programs, runners
 from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.join_tokens import CONTAINERS_HINT
 from discovery.cli.setup.layout import Layout
 from discovery.cli.setup.local import LocalDaemon, set_options
-from discovery.conditions import Condition
-from discovery.config.addresses import parse_ip
-from discovery.config.loader import load
-from discovery.config.schema import Config
-from discovery.config.upstreams import DNS_PORT
 from discovery.containers.model import resolvers
-from discovery.errors import ConfigError
-from discovery.frontend.container_link import SILENT_OVERLAY, STARTING
-from discovery.syntax.inputs import join_host_port
-from discovery.system import host
+from discovery.daemon.frontend.container_link import SILENT_OVERLAY, STARTING
 
 PODMAN_ALIVE_FILE: Final = Path("/run/libpod/alive")  # the first command after a boot creates it
 RETRY_WAIT_S: Final = 10.0

@@ -9,6 +9,8 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
+from discovery.base.system import atomic_file, user_files
+from discovery.base.text import brief, printable
 from discovery.cli.common import output
 from discovery.cli.setup import engine_survey, name_servers, preflight, programs, runners
 from discovery.cli.setup.errors import SetupError
@@ -17,8 +19,6 @@ from discovery.cli.setup.local import LocalDaemon
 from discovery.cli.setup.name_servers import COMMAND, Docker, Engine
 from discovery.containers.model import resolvers
 from discovery.containers.model.releases import Feature
-from discovery.system import atomic_file, user_files
-from discovery.text import brief, printable
 
 DOCKER_SOCKET: Final = Path("/run/docker.sock")
 NAMES_SHOWN_MAX: Final = 10

@@ -10,12 +10,12 @@ import os
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from discovery.base.config.schema import Config
+from discovery.base.system import user_files
 from discovery.cli.setup.errors import SetupError
-from discovery.config.schema import Config
 from discovery.containers.model import resolvers
 from discovery.containers.model.container import Container, EngineNetwork
 from discovery.containers.model.releases import Release
-from discovery.system import user_files
 
 if TYPE_CHECKING:
     from discovery.containers.tracker.engine import Engine

@@ -15,14 +15,14 @@ from typing import Final
 import click
 import msgspec
 
-from discovery.access import acl, join_token
-from discovery.access.join_token import JoinToken, Role
+from discovery.base.access import acl, join_token
+from discovery.base.access.join_token import JoinToken, Role
+from discovery.base.errors import InvalidInput
+from discovery.base.reserved_keys import overlay_blocks
+from discovery.base.retry import server_list
+from discovery.base.system import user_files
 from discovery.cli.common import options, output
 from discovery.client.http import API, Client
-from discovery.errors import InvalidInput
-from discovery.reserved_keys import overlay_blocks
-from discovery.retry import server_list
-from discovery.system import user_files
 
 NETWORK_FLAG: Final = "--container-network"
 DEFAULT_TTL_S: Final = 24 * 3600.0

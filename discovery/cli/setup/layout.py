@@ -11,9 +11,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from discovery.base.system import atomic_file
 from discovery.cli.common import output
 from discovery.client import profile
-from discovery.system import atomic_file
 
 SYSTEM_DATA_DIR: Final = Path("/var/lib/discovery")
 PUBLIC: Final = atomic_file.PUBLIC

@@ -11,8 +11,14 @@ from typing import Any, Final
 
 import msgspec
 
-from discovery.access import host_tokens, trust
-from discovery.access.join_token import JoinToken
+from discovery.base.access import host_tokens, trust
+from discovery.base.access.join_token import JoinToken
+from discovery.base.conditions import Condition
+from discovery.base.config.loader import load
+from discovery.base.config.schema import Config
+from discovery.base.credentials import client_tls
+from discovery.base.retry import server_list
+from discovery.base.system import user_files
 from discovery.cli.common.progress import polls
 from discovery.cli.setup import remote, runners, toml_edit
 from discovery.cli.setup.errors import Refused, SetupError
@@ -21,13 +27,7 @@ from discovery.client import known_cluster, profile
 from discovery.client.http import API, Client, Unreachable, path
 from discovery.client.problem import format_problem
 from discovery.client.servers import server_url
-from discovery.conditions import Condition
-from discovery.config.loader import load
-from discovery.config.schema import Config
-from discovery.retry import server_list
-from discovery.security import client_tls
 from discovery.supervisor.sockets import dialable
-from discovery.system import user_files
 
 POLL_INTERVAL_S: Final = 0.2
 PROBE_TIMEOUT_S: Final = 3.0

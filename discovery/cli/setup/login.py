@@ -10,8 +10,10 @@ from typing import Final
 import click
 import msgspec
 
-from discovery.access import trust
-from discovery.access.join_token import JoinToken
+from discovery.base.access import trust
+from discovery.base.access.join_token import JoinToken
+from discovery.base.credentials import client_tls
+from discovery.base.system import atomic_file, user_files
 from discovery.cli.common import output
 from discovery.cli.common.command import Command, as_usage_error
 from discovery.cli.setup import join_tokens, remote
@@ -19,8 +21,6 @@ from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.layout import set_aside
 from discovery.client import known_cluster, profile
 from discovery.client.servers import InvalidServer, server_url, split_servers
-from discovery.security import client_tls
-from discovery.system import atomic_file, user_files
 
 VARIABLE: Final = "DISCOVERY_LOGIN_TOKEN"
 OVERRIDES: Final = (

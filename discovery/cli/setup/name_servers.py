@@ -14,20 +14,20 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
+from discovery.base.conditions import Condition
+from discovery.base.config.addresses import WILDCARDS, is_loopback, listen_address
+from discovery.base.config.schema import Config
+from discovery.base.config.upstreams import DNS_PORT
+from discovery.base.naming.private_names import SHORT_NAMES_DOMAIN
+from discovery.base.syntax import resolv_conf
+from discovery.base.system import host, user_files
+from discovery.base.system.user_files import InvalidFile
+from discovery.base.text import brief
 from discovery.cli.setup import toml_edit
-from discovery.conditions import Condition
-from discovery.config.addresses import WILDCARDS, is_loopback, listen_address
-from discovery.config.schema import Config
-from discovery.config.upstreams import DNS_PORT
 from discovery.containers.model import project_names, releases
 from discovery.containers.model.container import Container
 from discovery.containers.model.releases import Feature, Release
-from discovery.naming.private_names import SHORT_NAMES_DOMAIN
-from discovery.network.kernel.rules import ALLOWED_MARK
-from discovery.syntax import resolv_conf
-from discovery.system import host, user_files
-from discovery.system.user_files import InvalidFile
-from discovery.text import brief
+from discovery.containers.network.kernel.rules import ALLOWED_MARK
 
 DOCKER_FILE: Final = Path("/etc/docker/daemon.json")
 DOCKER_PID_FILE: Final = Path("/run/docker.pid")

@@ -12,29 +12,29 @@ from typing import Any, Final
 
 import msgspec
 
-from discovery.access import acl, host_tokens
+from discovery.base.access import acl, host_tokens
+from discovery.base.conditions import Condition
+from discovery.base.config.loader import load
+from discovery.base.config.schema import Containers
+from discovery.base.naming import environments
+from discovery.base.reserved_keys import overlay_blocks
+from discovery.base.reserved_keys.overlay_blocks import OverlayHost, OverlayHosts
+from discovery.base.system import host as this_host
+from discovery.base.system.state_file import StateFile
+from discovery.base.traffic import nat
 from discovery.cli.common import output
 from discovery.cli.common.progress import Progress
+from discovery.cli.explain.obstacles import Fleet
 from discovery.cli.setup import adoption, containers, engine_survey, overlay_runner, preflight, runners
 from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.layout import Layout
 from discovery.cli.setup.local import LocalDaemon, set_options
 from discovery.client.http import Client, path, with_query
-from discovery.conditions import Condition
-from discovery.config.loader import load
-from discovery.config.schema import Containers
 from discovery.containers.model import overlay_files
 from discovery.containers.model.overlay_files import Report
 from discovery.containers.model.selection import Sources
-from discovery.explain.obstacles import Fleet
-from discovery.naming import environments
-from discovery.network.kernel import control, probes
-from discovery.network.model import plan
-from discovery.reserved_keys import overlay_blocks
-from discovery.reserved_keys.overlay_blocks import OverlayHost, OverlayHosts
-from discovery.system import host as this_host
-from discovery.system.state_file import StateFile
-from discovery.traffic import nat
+from discovery.containers.network.kernel import control, probes
+from discovery.containers.network.model import plan
 
 PROBE_ROUNDS: Final = 3  # the peers need a moment to learn of a new host
 PROBED_PEERS_MAX: Final = 32

@@ -14,6 +14,8 @@ import tomllib
 from pathlib import Path
 from typing import Final
 
+from discovery.base.errors import RegistryError
+from discovery.base.system import user_files
 from discovery.cli.common.progress import Progress
 from discovery.cli.setup import containers, overlay, overlay_runner, preflight, runners, steps
 from discovery.cli.setup.errors import SetupError
@@ -22,9 +24,7 @@ from discovery.cli.setup.local import LocalDaemon
 from discovery.client.http import Unreachable, path
 from discovery.client.problem import format_problem
 from discovery.containers.model.overlay_files import REPORT
-from discovery.errors import RegistryError
-from discovery.network.kernel import control, nftables
-from discovery.system import user_files
+from discovery.containers.network.kernel import control, nftables
 
 DRAIN_S_MAX: Final = 30
 _FAILURES: Final = (SetupError, RegistryError, Unreachable, user_files.InvalidFile, OSError)

@@ -14,12 +14,12 @@ from typing import Final
 
 import click
 
+from discovery.base.credentials import client_tls
+from discovery.base.syntax import inputs
 from discovery.cli.common import output
 from discovery.cli.setup.configuration import Host, Member
 from discovery.cli.setup.errors import FIREWALL_HINT, SetupError
 from discovery.cli.setup.layout import Layout
-from discovery.security import client_tls
-from discovery.syntax import inputs
 
 CONNECT_TIMEOUT_S: Final = 3.0
 

@@ -8,8 +8,8 @@ import shutil
 import subprocess
 from typing import Final
 
+from discovery.base.text import printable
 from discovery.cli.setup.errors import SetupError
-from discovery.text import printable
 
 TIMEOUT_S: Final = 30.0
 SYSTEMCTL_TIMEOUT_S: Final = 90.0  # it waits for a unit to stop

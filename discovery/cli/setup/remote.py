@@ -16,20 +16,20 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from discovery.access import join_token, trust
-from discovery.access.join_token import JoinToken
+from discovery.base.access import join_token, trust
+from discovery.base.access.join_token import JoinToken
+from discovery.base.credentials import client_tls
+from discovery.base.credentials.node_only import refuse_services
+from discovery.base.errors import InvalidInput
+from discovery.base.retry import server_list
+from discovery.base.system import threads
+from discovery.base.text import printable
 from discovery.cli.common import output
 from discovery.cli.setup import join_tokens
 from discovery.cli.setup.configuration import Cluster
 from discovery.cli.setup.errors import FIREWALL_HINT, Refused, SetupError
 from discovery.client.http import API, Client, Response, Unreachable
 from discovery.client.problem import format_problem
-from discovery.errors import InvalidInput
-from discovery.retry import server_list
-from discovery.security import client_tls
-from discovery.security.node_only import refuse_services
-from discovery.system import threads
-from discovery.text import printable
 
 CA_TIMEOUT_S: Final = 5.0
 REACH_TIMEOUT_S: Final = 2.0

@@ -13,9 +13,14 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from discovery import limits
-from discovery.access import trust
-from discovery.access.join_token import JoinToken
+from discovery.base import limits
+from discovery.base.access import trust
+from discovery.base.access.join_token import JoinToken
+from discovery.base.config import cluster_secret
+from discovery.base.config.schema import Config
+from discovery.base.errors import InvalidInput
+from discovery.base.reserved_keys import agents
+from discovery.base.system import atomic_file, user_files
 from discovery.cli.common import output
 from discovery.cli.common.progress import Progress
 from discovery.cli.setup import remote
@@ -26,16 +31,11 @@ from discovery.cli.setup.layout import PRIVATE, PUBLIC, Layout, rewrite
 from discovery.cli.setup.local import PROBE_TIMEOUT_S, LocalDaemon, set_options
 from discovery.client import known_cluster
 from discovery.client.http import Client, Unreachable
-from discovery.config import cluster_secret
-from discovery.config.schema import Config
-from discovery.edge import removal
-from discovery.errors import InvalidInput
-from discovery.node import keyrings
-from discovery.registry import lost_data
-from discovery.reserved_keys import agents
+from discovery.cluster.registry import lost_data
+from discovery.cluster.store.apply import restore
+from discovery.daemon.edge import removal
+from discovery.daemon.node import keyrings
 from discovery.security import ca
-from discovery.store.apply import restore
-from discovery.system import atomic_file, user_files
 
 CONNECT_S: Final = 5.0  # the time that an edge gets to find a node by itself
 REFUSED_S: Final = agents.TTL_MS / 1000 + 3  # the cluster refuses an ID until its lease has expired

@@ -20,14 +20,14 @@ from pathlib import Path
 from typing import Final
 
 import discovery
+from discovery.base.errors import NotFound
+from discovery.base.system import atomic_file, syscalls
+from discovery.base.text import printable
 from discovery.cli.setup import programs
 from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.layout import PRIVATE, PUBLIC, SYSTEM_DATA_DIR, Layout, delete, make_way, write, write_setting
 from discovery.client import known_cluster
-from discovery.errors import NotFound
 from discovery.supervisor import upgrade_status
-from discovery.system import atomic_file, syscalls
-from discovery.text import printable
 
 UNIT: Final = Path("/etc/systemd/system/discovery.service")
 UNIT_TEMPLATE: Final = Path(__file__).with_name(UNIT.name)

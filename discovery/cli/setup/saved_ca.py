@@ -12,16 +12,16 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from discovery.access import join_token
+from discovery.base.access import join_token
+from discovery.base.config.schema import Config
+from discovery.base.config.validation import read_secret
+from discovery.base.errors import InvalidInput
+from discovery.base.system import user_files
 from discovery.cli.common import output
 from discovery.cli.setup.configuration import Cluster
 from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.layout import PRIVATE, Layout, set_aside, write
-from discovery.config.schema import Config
-from discovery.config.validation import read_secret
-from discovery.errors import InvalidInput
 from discovery.security import ca
-from discovery.system import user_files
 
 HEADER: Final = "Saved by discovery certs save, for discovery init --restore BACKUP --ca FILE. Keep it secret.\n"
 CERT_NAME: Final = "ca.pem"

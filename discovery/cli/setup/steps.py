@@ -19,9 +19,16 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from discovery import model
-from discovery.access import join_token
-from discovery.access.join_token import JoinToken
+from discovery.base import model
+from discovery.base.access import join_token
+from discovery.base.access.join_token import JoinToken
+from discovery.base.config.loader import load, load_with_errors
+from discovery.base.config.schema import Config
+from discovery.base.reserved_keys.overlay_blocks import DEFAULT_RANGE
+from discovery.base.syntax import inputs
+from discovery.base.system import atomic_file, user_files
+from discovery.base.system import host as this_host
+from discovery.base.system.own_address import Choice
 from discovery.cli.common import output
 from discovery.cli.common.progress import Progress
 from discovery.cli.setup import (
@@ -40,16 +47,9 @@ from discovery.cli.setup.firewall import check, traffic
 from discovery.cli.setup.layout import PRIVATE, PUBLIC, Layout, NewFiles, write
 from discovery.cli.setup.local import LocalDaemon
 from discovery.cli.setup.overlay import OverlayOptions
-from discovery.config.loader import load, load_with_errors
-from discovery.config.schema import Config
-from discovery.node import bootstrap
-from discovery.reserved_keys.overlay_blocks import DEFAULT_RANGE
+from discovery.cluster.store.snapshot.backup import Header
+from discovery.daemon.node import bootstrap
 from discovery.security import ca
-from discovery.store.snapshot.backup import Header
-from discovery.syntax import inputs
-from discovery.system import atomic_file, user_files
-from discovery.system import host as this_host
-from discovery.system.own_address import Choice
 
 ELECTION_WAIT_S: Final = 15.0
 

@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterable
 from typing import Final
 
-from discovery import limits
+from discovery.base import limits
 from discovery.client.errors import InvalidArgument
 from discovery.client.service_names import Service
 

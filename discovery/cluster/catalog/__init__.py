@@ -1,7 +1,8 @@
 """Consul's data model, the *catalog*: the nodes, services, checks and sessions of its clients and of agents.
 
 It is built on the registry. A service is an instance, plus keys for all that an instance has no field for
-(:mod:`discovery.reserved_keys.consul_records`). Nothing here knows HTTP; :mod:`discovery.api.consul` translates that.
+(:mod:`discovery.base.reserved_keys.catalog_records`). Nothing here knows HTTP; :mod:`discovery.integrations.consul.api`
+translates that.
 
 A write takes these steps:
 

@@ -1,4 +1,4 @@
-"""Connect the stored Consul checks to the check engine (:mod:`discovery.checks`): load them, and record results."""
+"""Connect the stored Consul checks to the check engine (``checks``): load them, and record results."""
 
 from __future__ import annotations
 
@@ -7,20 +7,20 @@ import logging
 from collections.abc import Sequence
 from typing import Final
 
-from discovery.checks.results import OUTPUT_CHARS_MAX, ConsulCheck, ConsulResult, Outcome
-from discovery.command import ReportChecks
-from discovery.consul import check_definition, check_plan, check_rules
-from discovery.consul.fields import ConsulError
-from discovery.consul.planner import CatalogPlan
-from discovery.consul.reader import CatalogReader
-from discovery.consul.writer import CatalogWriter
-from discovery.errors import ClientError
-from discovery.model import InstanceRecord, Verdict
-from discovery.registry.served import ServedRegistry
-from discovery.reserved_keys import consul_names, mirrored
-from discovery.reserved_keys.consul_records import CheckRecord, check_at, key_of
-from discovery.store import Store
-from discovery.traffic.health import worst
+from discovery.base.command import ReportChecks
+from discovery.base.errors import ClientError
+from discovery.base.model import InstanceRecord, Verdict
+from discovery.base.reserved_keys import catalog_names, mirrored
+from discovery.base.reserved_keys.catalog_records import CheckRecord, check_at, key_of
+from discovery.base.traffic.health import worst
+from discovery.cluster.catalog import check_definition, check_plan, check_rules
+from discovery.cluster.catalog.checks.results import OUTPUT_CHARS_MAX, ConsulCheck, ConsulResult, Outcome
+from discovery.cluster.catalog.fields import ConsulError
+from discovery.cluster.catalog.planner import CatalogPlan
+from discovery.cluster.catalog.reader import CatalogReader
+from discovery.cluster.catalog.writer import CatalogWriter
+from discovery.cluster.registry.served import ServedRegistry
+from discovery.cluster.store import Store
 
 logger: Final = logging.getLogger(__name__)
 
@@ -30,22 +30,22 @@ _HAS_AGENT: Final = b'"agent"'
 
 
 class StoredChecks:
-    """The :class:`discovery.checks.runner.ConsulSource` of nodes and edges."""
+    """The :class:`discovery.host.checks.runner.ConsulSource` of nodes and edges."""
 
-    prefix = consul_names.CHECKS
+    prefix = catalog_names.CHECKS
 
     def affected_by(self, key: str) -> str | None:
         """Return the key of the check whose record or output is at ``key``, if any."""
-        if key.startswith(consul_names.OUTPUTS):
-            return consul_names.CHECKS + key.removeprefix(consul_names.OUTPUTS)
-        return key if key.startswith(consul_names.CHECKS) else None
+        if key.startswith(catalog_names.OUTPUTS):
+            return catalog_names.CHECKS + key.removeprefix(catalog_names.OUTPUTS)
+        return key if key.startswith(catalog_names.CHECKS) else None
 
     def load(self, store: Store, key: str) -> ConsulCheck | None:
         """Return the check at a key, if there is one that an agent runs."""
         stored = store.key(key)
         if stored is None or _HAS_AGENT not in stored.value:  # avoids decoding TTL checks
             return None
-        record = check_at(key, stored, store.key(consul_names.output_key(key)))
+        record = check_at(key, stored, store.key(catalog_names.output_key(key)))
         return None if record is None else check_definition.runnable(record)
 
     def alias(self, store: Store, key: str) -> Outcome:
@@ -112,9 +112,9 @@ def _braked_instance(store: Store, result: ConsulResult) -> InstanceRecord | Non
     check = check_at(result.key, store.key(result.key)) if result.status == "critical" else None
     if check is None or check.modify != result.revision or check.status == "critical" or not check.label:
         return None
-    if store.brake_timeout_ms(consul_names.NAMESPACE, check.label) is None:
+    if store.brake_timeout_ms(catalog_names.NAMESPACE, check.label) is None:
         return None
-    instance = store.instance(consul_names.NAMESPACE, check.label, check.instance)
+    instance = store.instance(catalog_names.NAMESPACE, check.label, check.instance)
     return instance if instance is not None and instance.spec.status == "ready" else None
 
 

@@ -12,18 +12,11 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery import limits
-from discovery.access import host_tokens
-from discovery.consul import node_plan
-from discovery.consul.instance_plan import NODE_SERVICES_PER_PLAN
-from discovery.consul.planner import CatalogPlan
-from discovery.consul.writer import CatalogWriter
-from discovery.errors import Conflict, NotFound
-from discovery.feed.frames import Sample
-from discovery.registry import host_removal
-from discovery.registry.served import ServedRegistry
-from discovery.reserved_keys import consul_names, core_keys
-from discovery.reserved_keys.agents import (
+from discovery.base import limits
+from discovery.base.access import host_tokens
+from discovery.base.errors import Conflict, NotFound
+from discovery.base.reserved_keys import catalog_names, core_keys
+from discovery.base.reserved_keys.agents import (
     COPIED_ID,
     DUPLICATE_REMEDY,
     LIVENESS_CHECK,
@@ -33,10 +26,17 @@ from discovery.reserved_keys.agents import (
     is_loopback,
     liveness_key,
 )
-from discovery.reserved_keys.consul_records import NodeRecord, encode, find_node
-from discovery.store import Store
-from discovery.traffic import placement
-from discovery.validation import address_rules
+from discovery.base.reserved_keys.catalog_records import NodeRecord, encode, find_node
+from discovery.base.traffic import placement
+from discovery.base.validation import address_rules
+from discovery.cluster.catalog import node_plan
+from discovery.cluster.catalog.instance_plan import NODE_SERVICES_PER_PLAN
+from discovery.cluster.catalog.planner import CatalogPlan
+from discovery.cluster.catalog.writer import CatalogWriter
+from discovery.cluster.feed.frames import Sample
+from discovery.cluster.registry import host_removal
+from discovery.cluster.registry.served import ServedRegistry
+from discovery.cluster.store import Store
 
 REAP_AFTER_S: Final = 72 * 3600.0
 """The same as Consul's ``reconnect_timeout``."""
@@ -51,8 +51,8 @@ def find(store: Store, name: str) -> NodeRecord | None:
 
 def all_agents(store: Store) -> Iterator[NodeRecord]:
     """Yield the agents in name order. Only they have a liveness check, so other nodes are not visited."""
-    checks = (key for key, _ in store.keys(consul_names.NODE_CHECKS) if key.endswith(f"/{LIVENESS_CHECK}"))
-    for name in sorted({core_keys.parts(key, consul_names.NODE_CHECKS)[0] for key in checks}):
+    checks = (key for key, _ in store.keys(catalog_names.NODE_CHECKS) if key.endswith(f"/{LIVENESS_CHECK}"))
+    for name in sorted({core_keys.parts(key, catalog_names.NODE_CHECKS)[0] for key in checks}):
         if (node := find(store, name)) is not None:
             yield node
 
@@ -64,7 +64,7 @@ def is_alive(store: Store, name: str) -> bool:
 
 def check_key(name: str) -> str:
     """Return the key of an agent's ``serfHealth`` check."""
-    return core_keys.key(consul_names.CHECKS, "", name, LIVENESS_CHECK)
+    return core_keys.key(catalog_names.CHECKS, "", name, LIVENESS_CHECK)
 
 
 def lease_of(store: Store, name: str, registration: str) -> int:
@@ -91,7 +91,7 @@ def refusal(node: NodeRecord, holder: NodeRecord | None, *, alive: bool, members
         members: the IDs of the cluster members.
     """
     rename = "start it with another --id"
-    if node.name == consul_names.CLUSTER_NODE:
+    if node.name == catalog_names.CLUSTER_NODE:
         return Conflict(f"the name {node.name} is reserved for the cluster's virtual node: {rename}")
     if node.role == "edge" and node.name in members:
         return Conflict(f"the name {node.name} belongs to a cluster member: {rename}")
@@ -134,7 +134,7 @@ def _is_same_host(node: NodeRecord, holder: NodeRecord) -> bool:
 
 
 def _is_at_limit(store: Store) -> bool:
-    node_checks = store.keys(consul_names.NODE_CHECKS)
+    node_checks = store.keys(catalog_names.NODE_CHECKS)
     return sum(key.endswith(_LIVENESS_SUFFIX) for key, _ in node_checks) >= limits.AGENTS_MAX
 
 
@@ -192,7 +192,7 @@ async def register(
         ServerError: the request may be repeated.
     """
     address = address_rules.canonical_host(agent.address)
-    id = agent.id or consul_names.node_id(agent.name)
+    id = agent.id or catalog_names.node_id(agent.name)
     node = NodeRecord(
         agent.name,
         address,
@@ -283,8 +283,8 @@ class FailedAgents:
 
     def key_changed(self, store: Store, key: str, now: float) -> None:
         """Examine an agent again if ``key`` is its liveness check."""
-        if key.startswith(consul_names.NODE_CHECKS) and key.endswith(_LIVENESS_SUFFIX):
-            self._update(store, key.removeprefix(consul_names.NODE_CHECKS).removesuffix(_LIVENESS_SUFFIX), now)
+        if key.startswith(catalog_names.NODE_CHECKS) and key.endswith(_LIVENESS_SUFFIX):
+            self._update(store, key.removeprefix(catalog_names.NODE_CHECKS).removesuffix(_LIVENESS_SUFFIX), now)
 
     def forget(self, name: str) -> None:
         """Stop tracking an agent that was removed."""

@@ -12,9 +12,9 @@ from typing import Final
 
 import msgspec
 
-from discovery import limits
-from discovery.registry.sized_cache import SizedCache
-from discovery.traffic.selection import Position, Profile
+from discovery.base import limits
+from discovery.base.traffic.selection import Position, Profile
+from discovery.cluster.registry.sized_cache import SizedCache
 
 _ENTRY_BYTES: Final = 250  # an instance or a name, with its place in a dictionary
 _VARIANT_BYTES: Final = 800  # the dictionaries of a service

@@ -3,7 +3,7 @@
 A *stored* definition (``CheckRecord.definition``) has the folded field names of the registration, and times as Go
 durations. It is parsed again whenever it is loaded, so a record that was written by other means gets the same
 validation. Nothing in the store is ever executed: the command of a script check stays with the agent that read it
-from a file (:mod:`discovery.checks.scripts`).
+from a file (:mod:`discovery.host.checks.scripts`).
 """
 
 from __future__ import annotations
@@ -16,18 +16,18 @@ from urllib.parse import unquote_to_bytes, urlsplit
 import msgspec
 from msgspec.structs import replace
 
-from discovery import limits
-from discovery.access.acl import Access
-from discovery.checks import urls
-from discovery.checks.allowlist import Allowlist
-from discovery.checks.redaction import HIDDEN, public_monitor, public_output
-from discovery.checks.results import ConsulCheck, Script
-from discovery.consul.fields import ConsulError, bool_field, duration_ms, fold, reject, string_field
-from discovery.errors import Forbidden
-from discovery.model import Check, KeyRecord
-from discovery.reserved_keys.agents import Caller, stored_settings
-from discovery.reserved_keys.consul_records import ACTIVE_KINDS, CheckRecord, Status, key_of
-from discovery.validation import address_rules, health_rules
+from discovery.base import limits
+from discovery.base.access.acl import Access
+from discovery.base.errors import Forbidden
+from discovery.base.model import Check, KeyRecord
+from discovery.base.reserved_keys.agents import Caller, stored_settings
+from discovery.base.reserved_keys.catalog_records import ACTIVE_KINDS, CheckRecord, Status, key_of
+from discovery.base.validation import address_rules, health_rules
+from discovery.cluster.catalog.checks import urls
+from discovery.cluster.catalog.checks.allowlist import Allowlist
+from discovery.cluster.catalog.checks.redaction import HIDDEN, public_monitor, public_output
+from discovery.cluster.catalog.checks.results import ConsulCheck, Script
+from discovery.cluster.catalog.fields import ConsulError, bool_field, duration_ms, fold, reject, string_field
 
 SCRIPT_OUTPUT: Final = (
     "This check is never run: scripts cannot be registered over HTTP. "

@@ -6,14 +6,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery.consul import check_definition, check_rules, instance_plan, ownership, takeover
-from discovery.consul.check_definition import require_own_targets, targets_are_limited
-from discovery.consul.fields import reject
-from discovery.consul.plan import lease_key, needs_lease
-from discovery.consul.planner import CatalogPlan
-from discovery.lease.ids import new_lease_id
-from discovery.reserved_keys import consul_names, core_keys
-from discovery.reserved_keys.consul_records import (
+from discovery.base.reserved_keys import catalog_names, core_keys
+from discovery.base.reserved_keys.catalog_records import (
     ACTIVE_KINDS,
     LIVENESS,
     MAINTENANCE,
@@ -25,7 +19,13 @@ from discovery.reserved_keys.consul_records import (
     encode,
     key_of,
 )
-from discovery.traffic import health
+from discovery.base.traffic import health
+from discovery.cluster.catalog import check_definition, check_rules, instance_plan, ownership, takeover
+from discovery.cluster.catalog.check_definition import require_own_targets, targets_are_limited
+from discovery.cluster.catalog.fields import reject
+from discovery.cluster.catalog.plan import lease_key, needs_lease
+from discovery.cluster.catalog.planner import CatalogPlan
+from discovery.cluster.lease.ids import new_lease_id
 
 _TARGET_FIELDS: Final = ("http", "tcp", "grpc", "aliasnode", "aliasservice")
 
@@ -122,7 +122,7 @@ def move_check(catalog: CatalogPlan, check: CheckRecord, record: ServiceRecord) 
     """Move a check to the node of its service. It keeps its key, status and lease."""
     ownership.release(catalog.plan, "check", check)
     catalog.plan.delete(_id_key(check))
-    indexed = record.node != consul_names.CLUSTER_NODE and check.kind != MAINTENANCE
+    indexed = record.node != catalog_names.CLUSTER_NODE and check.kind != MAINTENANCE
     moved = replace(check, node=record.node, origin=record.origin if indexed else "", output=_output(catalog, check))
     if check.kind not in ACTIVE_KINDS:  # the locality of an active check decides which targets it may probe
         moved = replace(moved, locality="host" if record.local else "remote")
@@ -174,13 +174,13 @@ def _write_result(catalog: CatalogPlan, check: CheckRecord, updated: CheckRecord
         return
     _enforce(catalog, check)
     if catalog.store_outputs and _output(catalog, check) != output:
-        catalog.plan.put(consul_names.output_key(key_of(check)), output.encode())
+        catalog.plan.put(catalog_names.output_key(key_of(check)), output.encode())
 
 
 def _output(catalog: CatalogPlan, check: CheckRecord) -> str:
     """Return the latest output of a stored check."""
     key = key_of(check)
-    return (check_at(key, catalog.plan.key(key), catalog.plan.store.key(consul_names.output_key(key))) or check).output
+    return (check_at(key, catalog.plan.key(key), catalog.plan.store.key(catalog_names.output_key(key))) or check).output
 
 
 def expire(catalog: CatalogPlan, key: str) -> None:
@@ -214,7 +214,7 @@ def _enforce(catalog: CatalogPlan, check: CheckRecord) -> None:
     location = (check.label, check.instance)
     if check.status != "critical" or location in catalog.instances.affected:
         return
-    instance = catalog.plan.store.instance(consul_names.NAMESPACE, *location)
+    instance = catalog.plan.store.instance(catalog_names.NAMESPACE, *location)
     if not check.label or (instance and instance.spec.status == "ready"):
         catalog.instances.affected.add(location)
 
@@ -238,7 +238,7 @@ def drop_check(catalog: CatalogPlan, check: CheckRecord) -> None:
 
 def delete_check(catalog: CatalogPlan, check: CheckRecord) -> None:
     """Delete the keys of a check, and leave the status of its instances to the caller."""
-    for key in (key_of(check), _id_key(check), lease_key(check), consul_names.output_key(key_of(check))):
+    for key in (key_of(check), _id_key(check), lease_key(check), catalog_names.output_key(key_of(check))):
         catalog.plan.delete(key)
     ownership.release(catalog.plan, "check", check)
 
@@ -274,14 +274,14 @@ def write_check(catalog: CatalogPlan, check: CheckRecord) -> None:
         catalog.plan.ensure(lease_key(check), b"", check.lease)
     if catalog.plan.ensure(key, encoded(check)):
         catalog.instances.affected.add((check.label, check.instance))
-        catalog.plan.delete(consul_names.output_key(key))
+        catalog.plan.delete(catalog_names.output_key(key))
         if not check.lease:
             catalog.plan.delete(lease_key(check))
     catalog.plan.ensure(_id_key(check), key.encode())
 
 
 def _id_key(check: CheckRecord) -> str:
-    return core_keys.key(consul_names.CHECK_IDS, check.node, check.id)
+    return core_keys.key(catalog_names.CHECK_IDS, check.node, check.id)
 
 
 def _definition(check: CheckRecord) -> bytes:

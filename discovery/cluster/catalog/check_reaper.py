@@ -14,21 +14,21 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
-from discovery.command import Batch, Command, Register
-from discovery.consul import agent_membership, check_plan, service_plan
-from discovery.consul.agent_membership import FailedAgents
-from discovery.consul.plan import BatchPlan, PlannedCatalog
-from discovery.consul.planner import CatalogPlan
-from discovery.consul.reader import CatalogReader
-from discovery.consul.sessions import SessionReaper
-from discovery.consul.writer import CatalogWriter
-from discovery.errors import ClientError, Conflict, NotFound, RegistryError
-from discovery.model import Change, ChangeSet, InstanceRecord
-from discovery.registry import host_removal
-from discovery.registry.leader_loop import LeaderLoop, scan_keys
-from discovery.registry.service import Registry
-from discovery.reserved_keys import consul_names, core_keys
-from discovery.reserved_keys.consul_records import MAINTENANCE, CheckRecord, ServiceRecord
+from discovery.base.command import Batch, Command, Register
+from discovery.base.errors import ClientError, Conflict, NotFound, RegistryError
+from discovery.base.model import Change, ChangeSet, InstanceRecord
+from discovery.base.reserved_keys import catalog_names, core_keys
+from discovery.base.reserved_keys.catalog_records import MAINTENANCE, CheckRecord, ServiceRecord
+from discovery.cluster.catalog import agent_membership, check_plan, service_plan
+from discovery.cluster.catalog.agent_membership import FailedAgents
+from discovery.cluster.catalog.plan import BatchPlan, PlannedCatalog
+from discovery.cluster.catalog.planner import CatalogPlan
+from discovery.cluster.catalog.reader import CatalogReader
+from discovery.cluster.catalog.sessions import SessionReaper
+from discovery.cluster.catalog.writer import CatalogWriter
+from discovery.cluster.registry import host_removal
+from discovery.cluster.registry.leader_loop import LeaderLoop, scan_keys
+from discovery.cluster.registry.service import Registry
 
 logger: Final = logging.getLogger(__name__)
 
@@ -48,7 +48,7 @@ def _is_planned(change_set: ChangeSet, command: Command | None) -> bool:
         return False
     written = [change for change in change_set.changes if change.kind == "put"]
     has_record = any(
-        c.resource == "key" and c.name.startswith((consul_names.SERVICES, consul_names.CHECKS)) for c in written
+        c.resource == "key" and c.name.startswith((catalog_names.SERVICES, catalog_names.CHECKS)) for c in written
     )
     return has_record and any(change.resource == "instance" for change in written)
 
@@ -88,7 +88,7 @@ class CheckReaper(LeaderLoop):
     def applied(self, change_set: ChangeSet) -> None:
         """Queue the checks, instances and sessions affected by ``change_set``."""
         for change in change_set.changes:
-            if change.resource == "key" and change.name.startswith(consul_names.CHECKS):
+            if change.resource == "key" and change.name.startswith(catalog_names.CHECKS):
                 self._agents.key_changed(self._registry.store, change.name, self._clock())
         if not self._registry.lead.ready:
             return
@@ -96,23 +96,23 @@ class CheckReaper(LeaderLoop):
             self.wake()
         is_planned = _is_planned(change_set, self._registry.store.last_command)
         for change in change_set.changes:
-            if change.resource == "key" and change.name.startswith((core_keys.ALIVE, consul_names.CHECKS)):
+            if change.resource == "key" and change.name.startswith((core_keys.ALIVE, catalog_names.CHECKS)):
                 self._queue_check(change.name, change.kind == "delete", is_planned)
-            elif change.resource == "instance" and change.namespace == consul_names.NAMESPACE:
+            elif change.resource == "instance" and change.namespace == catalog_names.NAMESPACE:
                 self._queue_instance(change, is_planned)
 
     def _queue_check(self, key: str, deleted: bool, is_planned: bool) -> None:
-        if key.startswith(consul_names.CHECKS):
-            is_settled = is_planned and not key.startswith(consul_names.NODE_CHECKS)  # a node may take several plans
+        if key.startswith(catalog_names.CHECKS):
+            is_settled = is_planned and not key.startswith(catalog_names.NODE_CHECKS)  # a node may take several plans
             self._due[key] = self._due.get(key, False) or not is_settled
         elif deleted:
-            self._due[consul_names.CHECKS + key.removeprefix(core_keys.ALIVE)] = True
+            self._due[catalog_names.CHECKS + key.removeprefix(core_keys.ALIVE)] = True
         self.wake()
 
     def _queue_instance(self, change: Change, is_planned: bool) -> None:
         """Queue a Consul service whose instance was removed or became ready, perhaps through ``/api/v1``."""
         is_ready = isinstance(change.record, InstanceRecord) and change.record.spec.status == "ready"
-        key = core_keys.key(consul_names.SERVICES, change.service, change.name)
+        key = core_keys.key(catalog_names.SERVICES, change.service, change.name)
         if self._registry.store.key(key) is None:
             return
         if change.kind == "delete" or (is_ready and not is_planned):
@@ -137,7 +137,7 @@ class CheckReaper(LeaderLoop):
 
         This also converts the instances that were stored without their node and locality.
         """
-        for prefix in (consul_names.CHECKS, consul_names.SERVICES):
+        for prefix in (catalog_names.CHECKS, catalog_names.SERVICES):
             async for key, _ in scan_keys(lambda: self._registry.store, prefix):
                 self._due.setdefault(key, False)
         await self._sessions.load()
@@ -176,9 +176,9 @@ class CheckReaper(LeaderLoop):
         """Process a queued key. It leaves the queue first, so that a concurrent change queues it again."""
         with_services = self._due.pop(key, False)
         try:
-            if key.startswith(consul_names.CHECKS):
+            if key.startswith(catalog_names.CHECKS):
                 await self._evaluate_check(key)
-            if with_services or key.startswith(consul_names.SERVICES):
+            if with_services or key.startswith(catalog_names.SERVICES):
                 await self._reconcile(key)
         except RegistryError as error:
             if not isinstance(error, ClientError):
@@ -187,10 +187,10 @@ class CheckReaper(LeaderLoop):
 
     async def _reconcile(self, key: str) -> None:
         """Make instances match their checks, and remove the records of those that are gone."""
-        prefix = consul_names.CHECKS if key.startswith(consul_names.CHECKS) else consul_names.SERVICES
+        prefix = catalog_names.CHECKS if key.startswith(catalog_names.CHECKS) else catalog_names.SERVICES
         label, instance, *_ = [*core_keys.parts(key, prefix), ""]
-        stored = self._registry.store.instance(consul_names.NAMESPACE, label, instance)
-        if prefix == consul_names.CHECKS and stored is not None and stored.spec.status == "not_ready":
+        stored = self._registry.store.instance(catalog_names.NAMESPACE, label, instance)
+        if prefix == catalog_names.CHECKS and stored is not None and stored.spec.status == "not_ready":
             check = self._reader().check_at(key)
             if check is not None and check.status == "critical" and check.kind != MAINTENANCE:
                 return

@@ -12,9 +12,9 @@ import difflib
 from collections.abc import Mapping
 from typing import Any, Final, NoReturn
 
-from discovery import limits
-from discovery.syntax import inputs
-from discovery.validation import instance_rules
+from discovery.base import limits
+from discovery.base.syntax import inputs
+from discovery.base.validation import instance_rules
 
 DATA_FIELDS: Final = frozenset(
     {"meta", "servicemeta", "nodemeta", "taggedaddresses", "servicetaggedaddresses", "header"}

@@ -12,13 +12,13 @@ from bisect import bisect_left, insort
 from collections.abc import Awaitable
 from typing import Final
 
-from discovery.command import Batch, Guards, Put, Register, TxnDone, Written
-from discovery.errors import ClientError, OutcomeUnknown, Overloaded, RegistryError
-from discovery.registry import forwarded, unconfirmed
-from discovery.registry.served import ServedRegistry
-from discovery.reserved_keys import core_keys
-from discovery.store.apply.batch import target
-from discovery.system.tasks import wait_for_event
+from discovery.base.command import Batch, Guards, Put, Register, TxnDone, Written
+from discovery.base.errors import ClientError, OutcomeUnknown, Overloaded, RegistryError
+from discovery.base.reserved_keys import core_keys
+from discovery.base.system.tasks import wait_for_event
+from discovery.cluster.registry import forwarded, unconfirmed
+from discovery.cluster.registry.served import ServedRegistry
+from discovery.cluster.store.apply.batch import target
 
 BATCHES_MAX: Final = 64  # in one command
 WAIT_S_MAX: Final = 0.1  # for the client's previous command, so that a slow link does not double the latency

@@ -18,16 +18,11 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Final
 
-from discovery import limits
-from discovery.consul.cache import CatalogCache, cache_key
-from discovery.consul.scans import NODE, Scans, Subject
-from discovery.model import Change, ChangeSet, Instance, InstanceRecord, KeyRecord
-from discovery.naming import sites
-from discovery.registry import topics
-from discovery.registry.topics import Topic, index_of
-from discovery.registry.waiters import ChangeNotifier, affects_catalog
-from discovery.reserved_keys import agents, consul_names, core_keys, mirrored, sync_keys
-from discovery.reserved_keys.consul_records import (
+from discovery.base import limits
+from discovery.base.model import Change, ChangeSet, Instance, InstanceRecord, KeyRecord
+from discovery.base.naming import sites
+from discovery.base.reserved_keys import agents, catalog_names, core_keys, mirrored, sync_keys
+from discovery.base.reserved_keys.catalog_records import (
     NodeRecord,
     ServiceRecord,
     instance_of,
@@ -36,14 +31,19 @@ from discovery.reserved_keys.consul_records import (
     service_at,
     service_pointer,
 )
-from discovery.reserved_keys.core_keys import decode
-from discovery.reserved_keys.mirrored import MirroredNode
-from discovery.store import Store
-from discovery.store.tables.catalog import mirrored_node
+from discovery.base.reserved_keys.core_keys import decode
+from discovery.base.reserved_keys.mirrored import MirroredNode
+from discovery.cluster.catalog.cache import CatalogCache, cache_key
+from discovery.cluster.registry import topics
+from discovery.cluster.registry.topics import Topic, index_of
+from discovery.cluster.registry.waiters import ChangeNotifier, affects_catalog
+from discovery.cluster.store import Store
+from discovery.cluster.store.tables.catalog import mirrored_node
+from discovery.integrations.consul.scans import NODE, Scans, Subject
 
 _KIND: Final = "consul"
-_ON_CLUSTER_NODE: Final = f'"node":"{consul_names.CLUSTER_NODE}"'.encode()  # faster than decoding every record
-_SITE_PREFIX: Final = sites.mirror_namespace(consul_names.NAMESPACE, "")
+_ON_CLUSTER_NODE: Final = f'"node":"{catalog_names.CLUSTER_NODE}"'.encode()  # faster than decoding every record
+_SITE_PREFIX: Final = sites.mirror_namespace(catalog_names.NAMESPACE, "")
 ALL_NODES: Final[Topic] = (_KIND, "nodes")
 ALL_SERVICES: Final[Topic] = (_KIND, "services")
 ALL_CHECKS: Final[Topic] = (_KIND, "checks")
@@ -66,8 +66,8 @@ def node_topics(name: str, fallback: Topic) -> tuple[Topic, ...]:
     of the node, as for the cluster node, the query must also wait on ``fallback``.
     """
     is_named = (
-        name != consul_names.CLUSTER_NODE
-        and consul_names.service_ids_prefix(name) == f"{consul_names.SERVICE_IDS}{name}."
+        name != catalog_names.CLUSTER_NODE
+        and catalog_names.service_ids_prefix(name) == f"{catalog_names.SERVICE_IDS}{name}."
     )
     own = (_KIND, "node", name)
     return (own,) if is_named else (own, fallback)
@@ -244,11 +244,11 @@ class CatalogIndex:
         self._catch_up()
         store = self._store()
         if self._cluster_wide is None:
-            keys = store.keys(consul_names.SERVICES)
+            keys = store.keys(catalog_names.SERVICES)
         else:
             keys = [(key, record) for key in self._cluster_wide if (record := store.key(key)) is not None]
         self._cluster_wide = {key for key, record in keys if _ON_CLUSTER_NODE in record.value}
-        found = (core_keys.parts(key, consul_names.SERVICES) for key in sorted(self._cluster_wide))
+        found = (core_keys.parts(key, catalog_names.SERVICES) for key in sorted(self._cluster_wide))
         return [(parts[0], parts[1]) for parts in found if len(parts) == 2]
 
     def mirrors(self, namespace: str) -> MirrorIndex:
@@ -258,7 +258,7 @@ class CatalogIndex:
 
     def _add_site(self, namespace: str) -> MirrorIndex:
         for unused in [name for name, index in self._mirrors.items() if index.is_loaded and not index]:
-            if unused != consul_names.NAMESPACE:
+            if unused != catalog_names.NAMESPACE:
                 del self._mirrors[unused]
                 self._scans.drop_namespace(unused)
         return self._mirrors.setdefault(namespace, MirrorIndex())
@@ -274,7 +274,7 @@ class CatalogIndex:
 
     def track(self, record: ServiceRecord) -> None:
         """Make changes to a node reach this service of it, even if its service ID key was deleted or edited by hand."""
-        pointer = self._store().key(consul_names.service_id_key(record.node, record.id))
+        pointer = self._store().key(catalog_names.service_id_key(record.node, record.id))
         if pointer is None or pointer.value != service_pointer(record):
             self._unindexed.setdefault(record.node, set()).add((record.label, instance_of(record)))
 
@@ -317,9 +317,9 @@ class CatalogIndex:
         self._history = store.history
         self._revision = start
         self._lists = dict.fromkeys((ALL_NODES, ALL_SERVICES, ALL_CHECKS), start)
-        self._services = _LastChanges(start, lambda label: current().counts(consul_names.NAMESPACE, label)[0] > 0)
+        self._services = _LastChanges(start, lambda label: current().counts(catalog_names.NAMESPACE, label)[0] > 0)
         local = MirrorIndex.copy_of(store.mirrored_nodes)
-        self._mirrors = {consul_names.NAMESPACE: local}
+        self._mirrors = {catalog_names.NAMESPACE: local}
         self._nodes = _LastChanges(start, lambda name: name in local.names() or bool(_stored_node(current(), name)))
         # The log does not show which node a mirrored instance had before a change, so older changes count for all.
         self._unplaced_until = store.revision if local or store.keys(sync_keys.ALL, None, 1) else 0
@@ -337,7 +337,7 @@ class CatalogIndex:
         for change in change_set.changes:
             if change.resource == "key":
                 self._key_changed(store, change, revision, instances)
-            elif change.namespace == consul_names.NAMESPACE:
+            elif change.namespace == catalog_names.NAMESPACE:
                 instances.add((change.service, change.name))
                 self._mark_lists(revision, ALL_SERVICES)
                 if change.resource == "instance":
@@ -355,13 +355,13 @@ class CatalogIndex:
             self._unplaced = revision
             self._mark_lists(revision, ALL_NODES, ALL_CHECKS)
             return
-        record, mirrors = change.record, self._mirrors[consul_names.NAMESPACE]
+        record, mirrors = change.record, self._mirrors[catalog_names.NAMESPACE]
         spec = record.spec if isinstance(record, InstanceRecord) and mirrored_node(record.spec) else None
         if spec is None and not mirrors:
             return
         nodes, is_changed = mirrors.update((change.service, change.name), spec)
         for node in nodes:
-            self._scans.mark(consul_names.NAMESPACE, (NODE, node))
+            self._scans.mark(catalog_names.NAMESPACE, (NODE, node))
             self._mark_node(node, revision)
         if nodes:
             self._mark_lists(revision, ALL_CHECKS, *([ALL_NODES] if is_changed else []))
@@ -381,31 +381,31 @@ class CatalogIndex:
         """Note what a key affects. Add the label and ID of its instance, if it has one, to ``instances``."""
         key = change.name
         folder = key[: key.find("/", len(core_keys.ALL)) + 1]
-        if folder == consul_names.SERVICE_IDS and change.record is None:
+        if folder == catalog_names.SERVICE_IDS and change.record is None:
             self._service_left(store, key.removeprefix(folder), revision)
         if folder not in (
-            consul_names.SERVICES,
-            consul_names.CHECKS,
-            consul_names.OUTPUTS,
+            catalog_names.SERVICES,
+            catalog_names.CHECKS,
+            catalog_names.OUTPUTS,
             core_keys.NODES,
             core_keys.ALIVE,
         ):
             return
         match folder, core_keys.parts(key, folder):
-            case consul_names.SERVICES, [label, id]:
+            case catalog_names.SERVICES, [label, id]:
                 instances.add((label, id))
                 self._mark_lists(revision, ALL_SERVICES)
                 for scan in self._scans.values():
                     scan.mark_mirrors(label)
-            case consul_names.CHECKS, ["", node, _]:
+            case catalog_names.CHECKS, ["", node, _]:
                 self._node_changed(node, node_named(node, _stored_node(store, node)), revision)
                 self._mark_lists(revision, ALL_CHECKS)
-            case consul_names.CHECKS, [label, id, _]:
+            case catalog_names.CHECKS, [label, id, _]:
                 instances.add((label, id))
                 self._mark_lists(revision, ALL_CHECKS)
-            case consul_names.OUTPUTS, ["", node, _]:  # a new output is visible at once, but changes no index
+            case catalog_names.OUTPUTS, ["", node, _]:  # a new output is visible at once, but changes no index
                 self._nodes_due.setdefault(node, 0)
-            case consul_names.OUTPUTS, [label, id, _]:
+            case catalog_names.OUTPUTS, [label, id, _]:
                 self._invalidate(label, id)
             case core_keys.ALIVE, [label, id, agents.LIVENESS_CHECK] if label:  # the brake hides its agent's failure
                 instances.add((label, id))
@@ -416,16 +416,16 @@ class CatalogIndex:
         if label in self._cache.services.entries:  # these tests save two calls in most registrations
             self._cache.drop_instance(label, id)
         if self._scans:
-            self._scans.mark(consul_names.NAMESPACE, (label, id))
+            self._scans.mark(catalog_names.NAMESPACE, (label, id))
 
     def _instance_changed(self, store: Store, label: str, id: str, revision: int) -> None:
         self._invalidate(label, id)
-        stored = store.key(core_keys.key(consul_names.SERVICES, label, id))
+        stored = store.key(core_keys.key(catalog_names.SERVICES, label, id))
         record = None if stored is None else decode(stored.value, ServiceRecord)
         if stored is not None and record is not None:
             self._mark_node(record.node, revision)
-            if record.node == consul_names.CLUSTER_NODE and self._cluster_wide is not None:
-                self._cluster_wide.add(core_keys.key(consul_names.SERVICES, label, id))
+            if record.node == catalog_names.CLUSTER_NODE and self._cluster_wide is not None:
+                self._cluster_wide.add(core_keys.key(catalog_names.SERVICES, label, id))
             if stored.mod_revision >= revision:
                 self._cache.drop_mirrors(label, record.node, record.id)
         if stored is None or record is None or not _is_new(store, stored, label, id, revision):
@@ -443,14 +443,14 @@ class CatalogIndex:
         self._records_due[name] = revision
         self._mark_lists(revision, ALL_NODES)
         is_empty = node is not None and node.external and node.create == revision  # a new node has nothing to list
-        if not is_empty or name in self._mirrors[consul_names.NAMESPACE].names():
+        if not is_empty or name in self._mirrors[catalog_names.NAMESPACE].names():
             self._mark_lists(revision, ALL_SERVICES, ALL_CHECKS)
 
     def _node_changed(self, name: str, node: NodeRecord | None, revision: int) -> None:
         self._mark_node(name, revision)
         self._nodes_due[name] = revision
-        if name != consul_names.CLUSTER_NODE and (node is None or not (node.external or node.role == "edge")):
-            self._mark_service(consul_names.SERVER_SERVICE, revision)  # it may be a member, or have been one
+        if name != catalog_names.CLUSTER_NODE and (node is None or not (node.external or node.role == "edge")):
+            self._mark_service(catalog_names.SERVER_SERVICE, revision)  # it may be a member, or have been one
 
     def _mark_services_on(self, store: Store, node: str, revision: int) -> None:
         self._invalidate(NODE, node)
@@ -458,7 +458,7 @@ class CatalogIndex:
             self._invalidate(label, id)
             if revision and revision > self._services.index(label) and _is_on(store, label, id, node):
                 self._mark_service(label, revision)
-        for label, id in self._mirrors[consul_names.NAMESPACE].instances(node) if node in self._records_due else ():
+        for label, id in self._mirrors[catalog_names.NAMESPACE].instances(node) if node in self._records_due else ():
             self._invalidate(label, id)
             self._mark_service(label, max(self._records_due[node], self._services.index(label)))
         self._records_due.pop(node, None)
@@ -471,7 +471,7 @@ class CatalogIndex:
         self._notifier.wake(service_topic(label), revision)
 
     def _mark_node(self, name: str, revision: int) -> None:
-        if name != consul_names.CLUSTER_NODE:
+        if name != catalog_names.CLUSTER_NODE:
             self._nodes.record(name, revision)
             self._notifier.wake((_KIND, "node", name), revision)
 
@@ -490,16 +490,16 @@ def _edits_service_ids(change_set: ChangeSet) -> bool:
     """Return whether a revision deletes or overwrites service ID keys without changing as many service records."""
     excess = 0
     for change in change_set.changes:
-        if change.name.startswith(consul_names.SERVICES):
+        if change.name.startswith(catalog_names.SERVICES):
             excess -= 1
-        elif change.name.startswith(consul_names.SERVICE_IDS):
+        elif change.name.startswith(catalog_names.SERVICE_IDS):
             excess += not isinstance(change.record, KeyRecord) or change.record.create_revision != change_set.revision
     return excess > 0
 
 
 def _is_new(store: Store, stored: KeyRecord, label: str, id: str, revision: int) -> bool:
     """Return whether a revision created a Consul service that has no synthetic check, but only those with keys."""
-    instance = store.instance(consul_names.NAMESPACE, label, id)
+    instance = store.instance(catalog_names.NAMESPACE, label, id)
     if instance is None or instance.spec.status == "draining" or instance.spec.declared:
         return False
     return instance.create_revision == stored.create_revision == revision
@@ -510,10 +510,12 @@ def _instances_on(store: Store, node: str) -> Iterator[tuple[str, str]]:
 
     No instance shows the stored records of the cluster node.
     """
-    for key, pointer in () if node == consul_names.CLUSTER_NODE else store.keys(consul_names.service_ids_prefix(node)):
+    for key, pointer in (
+        () if node == catalog_names.CLUSTER_NODE else store.keys(catalog_names.service_ids_prefix(node))
+    ):
         yield pointer_target(key, pointer)
 
 
 def _is_on(store: Store, label: str, id: str, node: str) -> bool:
-    record = service_at(label, id, store.key(core_keys.key(consul_names.SERVICES, label, id)))
+    record = service_at(label, id, store.key(core_keys.key(catalog_names.SERVICES, label, id)))
     return record is not None and record.node == node

@@ -7,12 +7,11 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from discovery.command import Register, SetStatus
-from discovery.consul.plan import BatchPlan, PlannedCatalog
-from discovery.model import Instance, InstanceRecord, is_host_name
-from discovery.reserved_keys import consul_names
-from discovery.reserved_keys.agents import Caller
-from discovery.reserved_keys.consul_records import (
+from discovery.base.command import Register, SetStatus
+from discovery.base.model import Instance, InstanceRecord, is_host_name
+from discovery.base.reserved_keys import catalog_names
+from discovery.base.reserved_keys.agents import Caller
+from discovery.base.reserved_keys.catalog_records import (
     CheckRecord,
     NodeRecord,
     ServiceRecord,
@@ -21,8 +20,9 @@ from discovery.reserved_keys.consul_records import (
     instance_of,
     state_of,
 )
-from discovery.traffic import health, holds, placement
-from discovery.validation import address_rules
+from discovery.base.traffic import health, holds, placement
+from discovery.base.validation import address_rules
+from discovery.cluster.catalog.plan import BatchPlan, PlannedCatalog
 
 NODE_SERVICES_PER_PLAN: Final = 256  # planning does not pause; removing this many takes about 0.1 s
 _READY: Final = state_of(())
@@ -75,7 +75,7 @@ class InstancePlan:
             if label:
                 self._reconcile(label, instance)
         for label, node in affected:
-            if not label and node != consul_names.CLUSTER_NODE:
+            if not label and node != catalog_names.CLUSTER_NODE:
                 self._reconcile_node(node)
 
     def _service(self, record: ServiceRecord) -> _Service:
@@ -84,7 +84,7 @@ class InstancePlan:
         if stored is not None and stored.spec.declared:  # a plan decides its own state, and the store adds the holds
             stored = replace(stored, spec=holds.own(stored.spec))
         is_local = stored is not None and stored.spec.local
-        is_braked = is_local and self._plan.key(consul_names.brake_key(*location)) is not None
+        is_braked = is_local and self._plan.key(catalog_names.brake_key(*location)) is not None
         return _Service(record, location, stored, is_braked)
 
     def _state(self, service: _Service, node_checks: Sequence[CheckRecord]) -> health.State:
@@ -104,23 +104,23 @@ class InstancePlan:
             service = scratch._service(record)
             if scratch._instance_change(service, node_checks, stored) or service.ends_brake(node_checks):
                 self._reconcile(*service.location)
-                self.resume_after[node] = consul_names.service_id_key(node, record.id)
+                self.resume_after[node] = catalog_names.service_id_key(node, record.id)
 
     def _reconcile(self, label: str, instance: str) -> None:
         record = self._planned.service_at(label, instance)
         if record is None:
             return
-        node = None if record.node == consul_names.CLUSTER_NODE else self._planned.node(record.node)
+        node = None if record.node == catalog_names.CLUSTER_NODE else self._planned.node(record.node)
         service, node_checks = self._service(record), self._node_checks(record.node)
         if service.ends_brake(node_checks):
-            self._plan.delete(consul_names.brake_key(label, instance))
+            self._plan.delete(catalog_names.brake_key(label, instance))
             service = service._replace(is_braked=False)
         if change := self._instance_change(service, node_checks, node):
             self._plan.change(change)
 
     def _node_checks(self, node: str) -> list[CheckRecord]:
         """Return the checks that apply to all services of a node. The cluster node has none: it covers many hosts."""
-        if node == consul_names.CLUSTER_NODE:
+        if node == catalog_names.CLUSTER_NODE:
             return []
         return list(map(self._planned.current, self._planned.checks_of("", node)))
 
@@ -138,14 +138,14 @@ class InstancePlan:
             spec = replace(spec, addresses=inherited_addresses(record, node) or spec.addresses)
         # An instance that was stored without its node gets it only if DNS can select it by that, and there is space.
         if spec.node or location in self.specs or (node and (node.meta or node.locality) and self._has_space):
-            name = "" if record.node == consul_names.CLUSTER_NODE else record.node
+            name = "" if record.node == catalog_names.CLUSTER_NODE else record.node
             spec = replace(spec, node=name, local=record.local)
         if self._has_space or location in self.specs:
             spec = located(spec, record, node)
             spec = spec if stored is None else placement.keep(spec, stored.spec, same_client=True)
         if stored is None or replace(stored.spec, status=status) != spec or (stored.lease and location in self.specs):
             return Register(spec, status_given=True, ttl_ms=None, ttl_given=True, join=0, holder=0, new_lease=0)
-        return None if stored.spec.status == status else SetStatus(consul_names.NAMESPACE, *location, status)
+        return None if stored.spec.status == status else SetStatus(catalog_names.NAMESPACE, *location, status)
 
 
 # Addresses, host and locality

@@ -6,14 +6,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery.command import DeregisterReason
-from discovery.consul import check_plan, instance_plan, service_plan
-from discovery.consul.fields import reject
-from discovery.consul.instance_plan import NODE_SERVICES_PER_PLAN
-from discovery.consul.plan import BatchPlan, PlannedCatalog
-from discovery.consul.planner import CatalogPlan
-from discovery.reserved_keys import agents, consul_names, core_keys
-from discovery.reserved_keys.consul_records import (
+from discovery.base.command import DeregisterReason
+from discovery.base.reserved_keys import agents, catalog_names, core_keys
+from discovery.base.reserved_keys.catalog_records import (
     LIVENESS,
     UNPROVEN,
     NodeRecord,
@@ -23,6 +18,11 @@ from discovery.reserved_keys.consul_records import (
     key_of,
     liveness_check,
 )
+from discovery.cluster.catalog import check_plan, instance_plan, service_plan
+from discovery.cluster.catalog.fields import reject
+from discovery.cluster.catalog.instance_plan import NODE_SERVICES_PER_PLAN
+from discovery.cluster.catalog.plan import BatchPlan, PlannedCatalog
+from discovery.cluster.catalog.planner import CatalogPlan
 
 AGENT_GONE: Final = "its agent was removed or replaced"
 
@@ -68,7 +68,7 @@ def remove_node(catalog: CatalogPlan, name: str) -> None:
 
 def _remove_services(catalog: CatalogPlan, node: str, *, only_local: bool = False) -> bool:
     """Return whether all removals fit into the plan."""
-    catalog.plan.keys(consul_names.service_ids_prefix(node))  # guards against a concurrent registration on this node
+    catalog.plan.keys(catalog_names.service_ids_prefix(node))  # guards against a concurrent registration on this node
     records = (record for record in catalog.planned.services_of(node) if record.local or not only_local)
     # The agent may yet return with its record, so its services must not count as deregistered.
     cause: tuple[DeregisterReason, str] = ("check_failed", AGENT_GONE) if only_local else ("deregistered", "")
@@ -82,7 +82,7 @@ def _remove_services(catalog: CatalogPlan, node: str, *, only_local: bool = Fals
 
 def put_agent(catalog: CatalogPlan, node: NodeRecord, ttl_ms: int = agents.TTL_MS) -> None:
     """Register an agent with a passing ``serfHealth``. If nothing has changed, this only renews the lease."""
-    if node.name == consul_names.CLUSTER_NODE:
+    if node.name == catalog_names.CLUSTER_NODE:
         reject(f"Agent name {node.name} is reserved for the cluster: choose another name")
     _write_node(catalog, node, catalog.node(node.name))
     check = replace(liveness_check(node.name, alive=True), ttl_ms=ttl_ms)
@@ -120,7 +120,7 @@ def distrust_checks(catalog: CatalogPlan, name: str, *, has_rebooted: bool) -> N
     failed_at = liveness.modify if liveness and liveness.status == "critical" else catalog.plan.store.revision
     services = ((record.label, instance_of(record)) for record in stored.services_of(name) if record.local)
     for location in (("", name), *services):
-        instance = catalog.plan.store.instance(consul_names.NAMESPACE, *location)
+        instance = catalog.plan.store.instance(catalog_names.NAMESPACE, *location)
         if instance is not None and instance.spec.status == "ready" and not has_rebooted:
             continue
         for check in stored.checks_of(*location):

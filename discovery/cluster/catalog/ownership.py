@@ -15,11 +15,11 @@ from typing import Final, Literal
 import msgspec
 from msgspec.structs import replace
 
-from discovery.consul.plan import BatchPlan, PlannedCatalog
-from discovery.model import KeyRecord
-from discovery.reserved_keys import consul_names, core_keys
-from discovery.reserved_keys.consul_records import CheckRecord, Owner, ServiceRecord, encode
-from discovery.reserved_keys.core_keys import decode
+from discovery.base.model import KeyRecord
+from discovery.base.reserved_keys import catalog_names, core_keys
+from discovery.base.reserved_keys.catalog_records import CheckRecord, Owner, ServiceRecord, encode
+from discovery.base.reserved_keys.core_keys import decode
+from discovery.cluster.catalog.plan import BatchPlan, PlannedCatalog
 
 Action = Literal["keep_alive", "read", "disrupt"]
 """What a request does: pass, warn, or end maintenance; read; or anything that can take a service out of DNS."""
@@ -98,14 +98,14 @@ class OwnerIndex:
     def __init__(self, plan: BatchPlan, kind: IdKind, id: str) -> None:
         self._plan = plan
         self._id = (kind, hashlib.sha256(id.encode()).hexdigest()[:32])
-        self._prefix = core_keys.key(consul_names.OWNERS, *self._id) + "/"
+        self._prefix = core_keys.key(catalog_names.OWNERS, *self._id) + "/"
 
     def _key(self, origin: str, node: str) -> str:
         return core_keys.key(self._prefix, origin or "-", node)
 
     def former_key(self, origin: str) -> str:
         """Return the key that exists for a while after the entry of a remote client was removed."""
-        return core_keys.key(consul_names.FORMER_OWNERS, *self._id, origin)
+        return core_keys.key(catalog_names.FORMER_OWNERS, *self._id, origin)
 
     def _owners(self, keys: Iterable[tuple[str, KeyRecord | None]]) -> list[Owner]:
         decoded = ((key, decode(record.value, Owner)) for key, record in keys if record is not None)
@@ -150,26 +150,26 @@ class OwnerIndex:
 
 def has_owner(entry: ServiceRecord | CheckRecord) -> bool:
     """Return whether an entry can be in the index of owners. Those of ``catalog/register`` are not."""
-    return bool(entry.origin) or entry.node == consul_names.CLUSTER_NODE
+    return bool(entry.origin) or entry.node == catalog_names.CLUSTER_NODE
 
 
 def claim(planned: PlannedCatalog, kind: IdKind, id: str, owner: Owner) -> None:
     """Add an entry to the index of owners. One on the cluster node is added only once an agent has its ID too."""
     index = OwnerIndex(planned.plan, kind, id)
-    if owner.node == consul_names.CLUSTER_NODE:
+    if owner.node == catalog_names.CLUSTER_NODE:
         if index.sample():
-            index.put(Owner(consul_names.CLUSTER_NODE))
+            index.put(Owner(catalog_names.CLUSTER_NODE))
     else:
         find = planned.service if kind == "service" else planned.check
         is_new = index.get(owner.origin, owner.node) is None
-        if is_new and find(consul_names.CLUSTER_NODE, id) is not None:
-            index.put(Owner(consul_names.CLUSTER_NODE))
+        if is_new and find(catalog_names.CLUSTER_NODE, id) is not None:
+            index.put(Owner(catalog_names.CLUSTER_NODE))
         index.put(owner)
 
 
 def release(plan: BatchPlan, kind: IdKind, entry: ServiceRecord | CheckRecord) -> None:
     """Remove an entry from the index of owners."""
-    if entry.node == consul_names.CLUSTER_NODE:
+    if entry.node == catalog_names.CLUSTER_NODE:
         OwnerIndex(plan, kind, entry.id).remove("", entry.node)
     elif entry.origin:
         OwnerIndex(plan, kind, entry.id).remove(entry.origin, entry.node)

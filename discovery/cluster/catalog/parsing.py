@@ -13,8 +13,20 @@ from typing import Any, Final
 
 import msgspec
 
-from discovery.consul import check_definition
-from discovery.consul.fields import (
+from discovery.base.reserved_keys import catalog_names
+from discovery.base.reserved_keys.agents import Caller
+from discovery.base.reserved_keys.catalog_records import (
+    STATUSES,
+    CheckRecord,
+    NodeRecord,
+    ServiceRecord,
+    Status,
+    instance_of,
+)
+from discovery.base.traffic.default_port import PREFERRED_NAME
+from discovery.base.validation import address_rules, number_rules
+from discovery.cluster.catalog import check_definition
+from discovery.cluster.catalog.fields import (
     bool_field,
     check_name,
     fold,
@@ -27,11 +39,6 @@ from discovery.consul.fields import (
     string_list,
     string_map,
 )
-from discovery.reserved_keys import consul_names
-from discovery.reserved_keys.agents import Caller
-from discovery.reserved_keys.consul_records import STATUSES, CheckRecord, NodeRecord, ServiceRecord, Status, instance_of
-from discovery.traffic.default_port import PREFERRED_NAME
-from discovery.validation import address_rules, number_rules
 
 _WEIGHT_MAX: Final = 65_535
 _DEFAULT_WEIGHTS: Final = (1, 1)
@@ -54,7 +61,7 @@ class ServiceRegistration(msgspec.Struct, frozen=True):
 
 
 def service(
-    node: str, fields: Mapping[str, Any], *, datacenter: str = consul_names.DATACENTER, catalog: bool = False
+    node: str, fields: Mapping[str, Any], *, datacenter: str = catalog_names.DATACENTER, catalog: bool = False
 ) -> ServiceRegistration:
     """Parse the folded body of ``agent/service/register``, or the ``Service`` object of ``catalog/register``.
 
@@ -77,7 +84,7 @@ def service(
     record = ServiceRecord(
         node=node,
         id=check_name("ID", id),
-        label=consul_names.label(check_name("Name", name)),
+        label=catalog_names.label(check_name("Name", name)),
         name=name,
         meta=string_map(fields, "Meta"),
         tags=tuple(string_list(fields, "Tags")),
@@ -168,7 +175,7 @@ def _service_checks(record: ServiceRecord, fields: Mapping[str, Any], *, catalog
     return checks
 
 
-def node(fields: Mapping[str, Any], datacenter: str = consul_names.DATACENTER) -> NodeRecord:
+def node(fields: Mapping[str, Any], datacenter: str = catalog_names.DATACENTER) -> NodeRecord:
     """Parse the node in the folded body of ``catalog/register``. Raises :class:`ConsulError`.
 
     Its address may be empty only with ``SkipNodeUpdate``.
@@ -187,7 +194,7 @@ def check(
     fields: Mapping[str, Any],
     service: ServiceRecord | None,
     *,
-    datacenter: str = consul_names.DATACENTER,
+    datacenter: str = catalog_names.DATACENTER,
     catalog: bool = False,
 ) -> CheckRecord:
     """Parse a separately registered check of a service, or of the node if ``service`` is ``None``.

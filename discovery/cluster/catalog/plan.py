@@ -13,8 +13,8 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from discovery import limits
-from discovery.command import (
+from discovery.base import limits
+from discovery.base.command import (
     Batch,
     Command,
     Deregister,
@@ -26,10 +26,10 @@ from discovery.command import (
     TxnDone,
     Written,
 )
-from discovery.errors import NotFound, PreconditionFailed
-from discovery.model import InstanceRecord, KeyRecord
-from discovery.reserved_keys import consul_names, core_keys
-from discovery.reserved_keys.consul_records import (
+from discovery.base.errors import NotFound, PreconditionFailed
+from discovery.base.model import InstanceRecord, KeyRecord
+from discovery.base.reserved_keys import catalog_names, core_keys
+from discovery.base.reserved_keys.catalog_records import (
     EXPIRED,
     LIVENESS,
     LIVENESS_OUTPUT,
@@ -43,8 +43,8 @@ from discovery.reserved_keys.consul_records import (
     service_at,
     service_by_id,
 )
-from discovery.store import Store
-from discovery.store.apply.batch import target
+from discovery.cluster.store import Store
+from discovery.cluster.store.apply.batch import target
 
 _ENTRY_BYTES: Final = 32  # upper bound for the encoding of a guard or a change, without its names and value
 
@@ -99,7 +99,7 @@ class BatchPlan:
     @property
     def has_inherited(self) -> bool:
         """Whether a takeover may have stored the status of a check. A node that lags behind still has the mirror."""
-        return self.has_mirrors or bool(self._store.keys(consul_names.INHERITED, None, 1))
+        return self.has_mirrors or bool(self._store.keys(catalog_names.INHERITED, None, 1))
 
     @property
     def empty(self) -> bool:
@@ -146,9 +146,9 @@ class BatchPlan:
 
     def instance(self, label: str, instance_id: str) -> InstanceRecord | None:
         """Read an instance as it is stored."""
-        record = self._store.instance(consul_names.NAMESPACE, label, instance_id)
+        record = self._store.instance(catalog_names.NAMESPACE, label, instance_id)
         self._count(label + instance_id)
-        self._instance_guards[consul_names.NAMESPACE, label, instance_id] = record.mod_revision if record else 0
+        self._instance_guards[catalog_names.NAMESPACE, label, instance_id] = record.mod_revision if record else 0
         return record
 
     def put(self, key: str, value: bytes, lease: int = 0) -> None:
@@ -211,11 +211,11 @@ class PlannedCatalog:
 
     def service_at(self, label: str, instance: str) -> ServiceRecord | None:
         """Find the service of an instance."""
-        return service_at(label, instance, self.plan.key(core_keys.key(consul_names.SERVICES, label, instance)))
+        return service_at(label, instance, self.plan.key(core_keys.key(catalog_names.SERVICES, label, instance)))
 
     def services_of(self, node: str, after: str = "") -> Iterator[ServiceRecord]:
         """Yield the stored services of a node, without adding guards. Start behind the service ID key ``after``."""
-        keys = [key for key, _ in self.plan.store.keys(consul_names.service_ids_prefix(node))]
+        keys = [key for key, _ in self.plan.store.keys(catalog_names.service_ids_prefix(node))]
         start = bisect_right(keys, after)
         for key in keys[start:] + keys[:start]:
             record = service_by_id(self.plan.store.key, key)
@@ -232,7 +232,7 @@ class PlannedCatalog:
 
     def checks_of(self, label: str, instance: str) -> list[CheckRecord]:
         """Return the checks of an instance, or those of the node ``instance`` if ``label`` is empty."""
-        records = self.plan.keys(core_keys.key(consul_names.CHECKS, label, instance) + "/")
+        records = self.plan.keys(core_keys.key(catalog_names.CHECKS, label, instance) + "/")
         return [check for key, record in records if (check := check_at(key, record)) is not None]
 
     def current(self, check: CheckRecord) -> CheckRecord:

@@ -11,20 +11,20 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from discovery.access import acl
-from discovery.access.acl import Access, AccessTarget, permission_error
-from discovery.consul.fields import reject
-from discovery.consul.instance_plan import InstancePlan
-from discovery.consul.ownership import IdKind, is_default_id
-from discovery.consul.plan import BatchPlan, PlannedCatalog
-from discovery.reserved_keys import consul_names
-from discovery.reserved_keys.consul_records import (
+from discovery.base.access import acl
+from discovery.base.access.acl import Access, AccessTarget, permission_error
+from discovery.base.reserved_keys import catalog_names
+from discovery.base.reserved_keys.catalog_records import (
     CheckRecord,
     NodeRecord,
     ServiceRecord,
     instance_of,
 )
-from discovery.store import Store
+from discovery.cluster.catalog.fields import reject
+from discovery.cluster.catalog.instance_plan import InstancePlan
+from discovery.cluster.catalog.ownership import IdKind, is_default_id
+from discovery.cluster.catalog.plan import BatchPlan, PlannedCatalog
+from discovery.cluster.store import Store
 
 
 class CatalogPlan:
@@ -56,7 +56,7 @@ class CatalogPlan:
 
     def authorize(self, label: str, subject: str = "") -> None:
         """Require permission for a service, or for nodes if ``label`` is empty. The error names only ``subject``."""
-        target = AccessTarget(consul_names.NAMESPACE, label or None)
+        target = AccessTarget(catalog_names.NAMESPACE, label or None)
         if not self.access.allows("register", target):
             raise permission_error(self.access, "register", subject or target)
 
@@ -78,12 +78,12 @@ class CatalogPlan:
         The ID may exist in a service that the client cannot see. Success would then be false, and a different error
         would reveal it.
         """
-        if not self.access.allows("read", AccessTarget(consul_names.NAMESPACE)):
+        if not self.access.allows("read", AccessTarget(catalog_names.NAMESPACE)):
             raise permission_error(self.access, "register", f"{subject}, or that ID does not exist")
 
     def reject_if_native_instance(self, node: str, kind: IdKind, id: str) -> None:
         """Reject the service or check ID of a readable instance that was registered through ``/api/v1``."""
-        if node != consul_names.CLUSTER_NODE or (kind == "check" and not id.startswith("service:")):
+        if node != catalog_names.CLUSTER_NODE or (kind == "check" and not id.startswith("service:")):
             return
         service_id = id.removeprefix("service:") if kind == "check" else id
         label, _, instance = service_id.partition(":")
@@ -96,8 +96,8 @@ class CatalogPlan:
     def is_visible(self, label: str) -> bool:
         """Return whether the client may read a service, or nodes if ``label`` is empty."""
         if label:
-            return self.access.allows("read", AccessTarget(consul_names.NAMESPACE, label))
-        return self.access.allows_any_in("read", consul_names.NAMESPACE)
+            return self.access.allows("read", AccessTarget(catalog_names.NAMESPACE, label))
+        return self.access.allows_any_in("read", catalog_names.NAMESPACE)
 
     # Lookups
 

@@ -1,9 +1,9 @@
 """Read the registry as a Consul catalog: nodes, their services, and the checks of both.
 
 The nodes are the agents, the nodes registered through ``catalog/register``, and one virtual node that lists omit
-(:data:`consul_names.CLUSTER_NODE`). That node has the services that were stored with cluster-wide IDs, and the
+(:data:`catalog_names.CLUSTER_NODE`). That node has the services that were stored with cluster-wide IDs, and the
 instances of the native API (``/api/v1``), each with one synthetic check for its status. A mirrored instance has the
-node and checks of its source (:mod:`discovery.reserved_keys.mirrored`); :class:`CatalogNodes` lists those nodes.
+node and checks of its source (:mod:`discovery.base.reserved_keys.mirrored`); :class:`CatalogNodes` lists those nodes.
 
 A *label* is a service's name in the registry.
 """
@@ -19,14 +19,12 @@ from typing import Final
 
 import msgspec
 
-from discovery.config.addresses import parse_ip, split_address
-from discovery.consul.index import MirrorIndex
-from discovery.model import Instance, InstanceRecord
-from discovery.raft.protocol.types import MemberStatus
-from discovery.reserved_keys import consul_names, core_keys, mirrored
-from discovery.reserved_keys.agents import LIVENESS_CHECK
-from discovery.reserved_keys.consul_names import node_id
-from discovery.reserved_keys.consul_records import (
+from discovery.base.config.addresses import parse_ip, split_address
+from discovery.base.model import Instance, InstanceRecord
+from discovery.base.reserved_keys import catalog_names, core_keys, mirrored
+from discovery.base.reserved_keys.agents import LIVENESS_CHECK
+from discovery.base.reserved_keys.catalog_names import node_id
+from discovery.base.reserved_keys.catalog_records import (
     LIVENESS,
     MAINTENANCE,
     CheckRecord,
@@ -45,14 +43,16 @@ from discovery.reserved_keys.consul_records import (
     service_at,
     service_by_id,
 )
-from discovery.store import Store
-from discovery.traffic import health
-from discovery.traffic.default_port import consul_port
-from discovery.traffic.hosts import record_seen_from
-from discovery.traffic.reach import HOST_ADDRESS, Viewpoint
-from discovery.traffic.selection import Position
+from discovery.base.traffic import health
+from discovery.base.traffic.default_port import consul_port
+from discovery.base.traffic.hosts import record_seen_from
+from discovery.base.traffic.reach import HOST_ADDRESS, Viewpoint
+from discovery.base.traffic.selection import Position
+from discovery.cluster.catalog.index import MirrorIndex
+from discovery.cluster.raft.protocol.types import MemberStatus
+from discovery.cluster.store import Store
 
-SERVER_SERVICE: Final = consul_names.SERVER_SERVICE  # the name of the service that lists the cluster members
+SERVER_SERVICE: Final = catalog_names.SERVER_SERVICE  # the name of the service that lists the cluster members
 SERVER_PORT: Final = 8300
 
 
@@ -157,13 +157,13 @@ class CatalogReader:
         members: Sequence[MemberStatus] | Callable[[], Sequence[MemberStatus]],
         address: str = "127.0.0.1",
         can_read: Callable[[str], bool] | None = None,
-        datacenter: str = consul_names.DATACENTER,
+        datacenter: str = catalog_names.DATACENTER,
         *,
         site: str = "",
     ) -> None:
         self.datacenter = site or datacenter
         self.site = site
-        self._namespace = consul_names.site_namespace(site)
+        self._namespace = catalog_names.site_namespace(site)
         self.possible_members: set[str] = set()
         self._can_read = can_read
         self._store = store
@@ -189,7 +189,7 @@ class CatalogReader:
 
     def agent(self) -> NodeRecord:
         """Return the virtual node that represents the whole cluster."""
-        return NodeRecord(consul_names.CLUSTER_NODE, self._address, node_id(consul_names.CLUSTER_NODE))
+        return NodeRecord(catalog_names.CLUSTER_NODE, self._address, node_id(catalog_names.CLUSTER_NODE))
 
     def servers(self) -> list[NodeRecord]:
         """Return the cluster members as nodes."""
@@ -208,7 +208,7 @@ class CatalogReader:
         """Find a node by name."""
         if self.site:
             return None
-        if name == consul_names.CLUSTER_NODE:
+        if name == catalog_names.CLUSTER_NODE:
             return self.agent()
         if (stored := self._stored_node(name)) is not None:
             return stored
@@ -230,7 +230,7 @@ class CatalogReader:
                 yield node
 
     def _node_of(self, record: ServiceRecord | None) -> NodeRecord | None:
-        name = record.node if record else consul_names.CLUSTER_NODE
+        name = record.node if record else catalog_names.CLUSTER_NODE
         if name not in self._nodes:
             node = self.node(name)
             if node is None:
@@ -242,7 +242,9 @@ class CatalogReader:
 
     def record(self, instance_id: str, label: str) -> ServiceRecord | None:
         """Return the Consul record of an instance of the service ``label``."""
-        return service_at(label, instance_id, self._store.key(core_keys.key(consul_names.SERVICES, label, instance_id)))
+        return service_at(
+            label, instance_id, self._store.key(core_keys.key(catalog_names.SERVICES, label, instance_id))
+        )
 
     def find(self, node: str, id: str) -> ServiceRecord | None:
         """Find a service registered through the Consul API by its node and service ID."""
@@ -285,9 +287,9 @@ class CatalogReader:
             return None
         if self.site:
             return ServiceEntry(mirrored.node(spec).record(), instance, None, is_mirrored=True)
-        stored = self._store.key(core_keys.key(consul_names.SERVICES, spec.service, spec.id))
+        stored = self._store.key(core_keys.key(catalog_names.SERVICES, spec.service, spec.id))
         record = service_at(spec.service, spec.id, stored)
-        if record is None and self._store.instance(consul_names.NAMESPACE, spec.service, spec.id) is None:
+        if record is None and self._store.instance(catalog_names.NAMESPACE, spec.service, spec.id) is None:
             return None  # deregistered while a long list was being built
         if record is None and spec.mirror is not None:
             return self._mirrored_entry(instance)
@@ -302,14 +304,14 @@ class CatalogReader:
         """Return a mirrored instance of this datacenter, unless its node and ID are also registered here."""
         spec = instance.spec
         name = mirrored.node_name(spec)
-        node = self.agent() if name == consul_names.CLUSTER_NODE else self._stored_node(name)
+        node = self.agent() if name == catalog_names.CLUSTER_NODE else self._stored_node(name)
         if node is not None and (own := self.find(name, mirrored.service_id(spec))) and own.label == spec.service:
             return None
         return ServiceEntry(node or mirrored.node(spec).record(), instance, None, is_mirrored=True)
 
     def node_entries(self, name: str) -> Iterator[ServiceEntry | None]:
         """Yield the services of a node other than the cluster node, and ``None`` where a long scan may pause."""
-        keys = [key for key, _ in self._store.keys(consul_names.service_ids_prefix(name))]
+        keys = [key for key, _ in self._store.keys(catalog_names.service_ids_prefix(name))]
         records = (service_by_id(self._store.key, key) for key in keys)
         return (self.entry(record) if record is not None and record.node == name else None for record in records)
 
@@ -317,12 +319,14 @@ class CatalogReader:
 
     def liveness(self, node: NodeRecord) -> CheckRecord | None:
         """Return the ``serfHealth`` check of a node. Only that of an agent is stored, and external nodes have none."""
-        stored = self.check_at(core_keys.key(consul_names.CHECKS, "", node.name, LIVENESS_CHECK)) if node.role else None
+        stored = (
+            self.check_at(core_keys.key(catalog_names.CHECKS, "", node.name, LIVENESS_CHECK)) if node.role else None
+        )
         if stored is not None and stored.kind == LIVENESS:
             return stored
         if node.external or node.left:
             return None
-        member = None if node.name == consul_names.CLUSTER_NODE else self._member(node.name)
+        member = None if node.name == catalog_names.CLUSTER_NODE else self._member(node.name)
         return liveness_check(node.name, alive=member is None or member.alive, kind="")
 
     def checks_of_node(self, node: NodeRecord) -> list[CheckRecord]:
@@ -347,12 +351,12 @@ class CatalogReader:
         if entry.is_mirrored:
             return mirrored.node(entry.instance.spec).check_records()
         node = self.checks_of_node(entry.node)
-        node = node[:1] if entry.node.name == consul_names.CLUSTER_NODE else node
+        node = node[:1] if entry.node.name == catalog_names.CLUSTER_NODE else node
         return applicable(node, entry.record, braked=self.is_braked(entry.instance.spec))
 
     def is_braked(self, spec: Instance) -> bool:
         """Return whether the eviction brake keeps an instance whose agent has failed."""
-        return spec.local and self._store.key(consul_names.brake_key(spec.service, spec.id)) is not None
+        return spec.local and self._store.key(catalog_names.brake_key(spec.service, spec.id)) is not None
 
     def checks_of(self, entry: ServiceEntry) -> list[CheckRecord]:
         """Return the checks of a service, including a synthetic one if no other check shows its status.
@@ -402,12 +406,12 @@ class CatalogReader:
 
     def stored_checks(self, label: str, instance: str) -> list[CheckRecord]:
         """Return the stored checks of an instance, or those of the node ``instance`` if ``label`` is empty."""
-        stored = self._store.keys(core_keys.key(consul_names.CHECKS, label, instance) + "/")
+        stored = self._store.keys(core_keys.key(catalog_names.CHECKS, label, instance) + "/")
         return [check for key, _ in stored if (check := self.check_at(key)) is not None]
 
     def check_at(self, key: str) -> CheckRecord | None:
         """Return the check stored at a key, with its latest output."""
-        return check_at(key, self._store.key(key), self._store.key(consul_names.output_key(key)))
+        return check_at(key, self._store.key(key), self._store.key(catalog_names.output_key(key)))
 
     def check(self, node: str, id: str) -> tuple[str, CheckRecord] | None:
         """Find a check by node and check ID. Return its key and the check."""
@@ -434,7 +438,7 @@ class CatalogNodes:
 
     def listed_node(self, name: str) -> NodeRecord | None:
         """Find one of :meth:`nodes` by name."""
-        if name == consul_names.CLUSTER_NODE:
+        if name == catalog_names.CLUSTER_NODE:
             return self._mirrored(name)
         return self.node(name)
 
@@ -467,9 +471,9 @@ class CatalogNodes:
         return itertools.chain(self.reader.node_entries(name), others)
 
 
-def stored_label(store: Store, name: str, namespace: str = consul_names.NAMESPACE) -> str:
+def stored_label(store: Store, name: str, namespace: str = catalog_names.NAMESPACE) -> str:
     """Return the registry's name for a service: the first candidate that has instances, else the preferred one."""
-    labels = consul_names.labels(name)
+    labels = catalog_names.labels(name)
     if len(labels) == 1:
         return labels[0]
     return next((label for label in labels if store.counts(namespace, label)[0]), labels[0])

@@ -1,7 +1,7 @@
 """Map the service and check IDs of a request to nodes. No I/O.
 
 An ID belongs to the agent that took the request. Entries that were stored with a cluster-wide ID stay on
-:data:`consul_names.CLUSTER_NODE` until their client registers them again. :mod:`.ownership` has the rules for entries
+:data:`catalog_names.CLUSTER_NODE` until their client registers them again. :mod:`.ownership` has the rules for entries
 on other nodes.
 """
 
@@ -11,16 +11,10 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery.consul import check_plan, node_plan, ownership, service_plan
-from discovery.consul.fields import reject
-from discovery.consul.ownership import Action, Client, IdKind, OwnerIndex
-from discovery.consul.parsing import ServiceRegistration
-from discovery.consul.plan import BatchPlan, PlannedCatalog
-from discovery.consul.planner import CatalogPlan
-from discovery.model import Instance
-from discovery.reserved_keys import consul_names, core_keys
-from discovery.reserved_keys.agents import AgentInfo, Caller
-from discovery.reserved_keys.consul_records import (
+from discovery.base.model import Instance
+from discovery.base.reserved_keys import catalog_names, core_keys
+from discovery.base.reserved_keys.agents import AgentInfo, Caller
+from discovery.base.reserved_keys.catalog_records import (
     CheckRecord,
     NodeRecord,
     Owner,
@@ -30,10 +24,16 @@ from discovery.reserved_keys.consul_records import (
     find_service,
     instance_of,
 )
-from discovery.store import Store
-from discovery.traffic import placement
+from discovery.base.traffic import placement
+from discovery.cluster.catalog import check_plan, node_plan, ownership, service_plan
+from discovery.cluster.catalog.fields import reject
+from discovery.cluster.catalog.ownership import Action, Client, IdKind, OwnerIndex
+from discovery.cluster.catalog.parsing import ServiceRegistration
+from discovery.cluster.catalog.plan import BatchPlan, PlannedCatalog
+from discovery.cluster.catalog.planner import CatalogPlan
+from discovery.cluster.store import Store
 
-CLUSTER: Final = consul_names.CLUSTER_NODE
+CLUSTER: Final = catalog_names.CLUSTER_NODE
 NOWHERE: Final = ""
 """The result of a lookup if the agent has the ID, but the client must not use that entry. No node has this name."""
 EXTERNAL_ORIGIN: Final = "external"
@@ -281,7 +281,7 @@ def _has_shared_service(plan: BatchPlan, node: str, check_id: str) -> bool:
 
 
 def _spec(store: Store, record: ServiceRecord) -> Instance | None:
-    instance = store.instance(consul_names.NAMESPACE, record.label, instance_of(record))
+    instance = store.instance(catalog_names.NAMESPACE, record.label, instance_of(record))
     return None if instance is None else instance.spec
 
 

@@ -11,20 +11,12 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery import limits
-from discovery.access.acl import AccessTarget
-from discovery.command import Deregister, DeregisterReason, Register
-from discovery.consul import check_plan, instance_plan, ownership, takeover
-from discovery.consul.check_definition import targets_are_limited
-from discovery.consul.fields import reject
-from discovery.consul.ownership import OwnerIndex, endpoint
-from discovery.consul.parsing import ServiceRegistration
-from discovery.consul.planner import CatalogPlan
-from discovery.lease.ids import new_lease_id
-from discovery.model import Instance, Port
-from discovery.registry import tracker_meta
-from discovery.reserved_keys import agents, consul_names, core_keys
-from discovery.reserved_keys.consul_records import (
+from discovery.base import limits
+from discovery.base.access.acl import AccessTarget
+from discovery.base.command import Deregister, DeregisterReason, Register
+from discovery.base.model import Instance, Port
+from discovery.base.reserved_keys import agents, catalog_names, core_keys
+from discovery.base.reserved_keys.catalog_records import (
     LIVENESS,
     MAINTENANCE,
     CheckRecord,
@@ -37,8 +29,16 @@ from discovery.reserved_keys.consul_records import (
     operator_check,
     service_pointer,
 )
-from discovery.traffic.default_port import from_consul, pin_first
-from discovery.traffic.health import Hold
+from discovery.base.traffic.default_port import from_consul, pin_first
+from discovery.base.traffic.health import Hold
+from discovery.cluster.catalog import check_plan, instance_plan, ownership, takeover
+from discovery.cluster.catalog.check_definition import targets_are_limited
+from discovery.cluster.catalog.fields import reject
+from discovery.cluster.catalog.ownership import OwnerIndex, endpoint
+from discovery.cluster.catalog.parsing import ServiceRegistration
+from discovery.cluster.catalog.planner import CatalogPlan
+from discovery.cluster.lease.ids import new_lease_id
+from discovery.cluster.registry import tracker_meta
 
 DEREGISTRATION_TTL_MS: Final = limits.DRAIN_RETENTION_MS
 FORMER_OWNER_TTL_MS: Final = 600_000  # covers repeated deregistrations and the heartbeats that are still to come
@@ -74,10 +74,10 @@ def put_service(
     instance = _new_instance_id(catalog, registration, spec) if previous is None else instance_of(previous)
     record = replace(
         record,
-        instance="" if instance == consul_names.instance_id(record.node, record.id) else instance,
+        instance="" if instance == catalog_names.instance_id(record.node, record.id) else instance,
         inherits_address=spec.inherits_address,
     )
-    if record.node == consul_names.CLUSTER_NODE and registration.caller:
+    if record.node == catalog_names.CLUSTER_NODE and registration.caller:
         spec = instance_plan.at_caller(spec, registration.caller, catalog.node(registration.caller.agent))
     if spec.meta:
         tracker_meta.authorize(
@@ -149,7 +149,7 @@ def _spec(catalog: CatalogPlan, registration: ServiceRegistration) -> Instance:
     elif not (addresses := instance_plan.inherited_addresses(record, catalog.node(record.node))):
         reject(f"Missing service address: node {record.node} has no valid address to inherit")
     return Instance(
-        namespace=consul_names.NAMESPACE,
+        namespace=catalog_names.NAMESPACE,
         service=record.label,
         id="",
         addresses=addresses,
@@ -164,7 +164,7 @@ def _ports(registration: ServiceRegistration) -> tuple[Port, ...]:
     """Return the default port, followed by the other entries of ``Ports`` whose names can be SRV labels."""
     named = ((item["Name"], item["Port"]) for item in registration.record.extra.get("Ports", ()))
     ordered = from_consul(registration.port, named)
-    if registration.record.node == consul_names.CLUSTER_NODE:
+    if registration.record.node == catalog_names.CLUSTER_NODE:
         ordered = pin_first(ordered)
     return ordered[: limits.PORTS_PER_INSTANCE_MAX]
 
@@ -172,7 +172,7 @@ def _ports(registration: ServiceRegistration) -> tuple[Port, ...]:
 def _new_instance_id(catalog: CatalogPlan, registration: ServiceRegistration, spec: Instance) -> str:
     """Return the instance ID of the mirror that a new service replaces, or else a free one."""
     record, caller = registration.record, registration.caller
-    node = caller.agent if caller and record.node == consul_names.CLUSTER_NODE else record.node
+    node = caller.agent if caller and record.node == catalog_names.CLUSTER_NODE else record.node
     mirror_id = takeover.mirror_instance_id(catalog.planned, record, node) if catalog.plan.has_mirrors else ""
     return mirror_id or _free_instance_id(catalog, record, spec)
 
@@ -180,28 +180,28 @@ def _new_instance_id(catalog: CatalogPlan, registration: ServiceRegistration, sp
 def _free_instance_id(catalog: CatalogPlan, record: ServiceRecord, spec: Instance) -> str:
     """Choose the instance ID of a new service. The first agent with a service ID gets it without a qualifier."""
     if ownership.has_owner(record):
-        plain = consul_names.instance_id(consul_names.CLUSTER_NODE, record.id)
+        plain = catalog_names.instance_id(catalog_names.CLUSTER_NODE, record.id)
         if catalog.planned.service_at(record.label, plain) is None and not _would_swap_holds(catalog, record, plain):
-            native = None if record.node == consul_names.CLUSTER_NODE else catalog.plan.instance(record.label, plain)
+            native = None if record.node == catalog_names.CLUSTER_NODE else catalog.plan.instance(record.label, plain)
             if native is None or native.spec.addresses == spec.addresses:
                 return plain
-    qualified = (consul_names.qualified_id(record.node, record.id, attempt) for attempt in count())
+    qualified = (catalog_names.qualified_id(record.node, record.id, attempt) for attempt in count())
     return next(instance for instance in qualified if catalog.planned.service_at(record.label, instance) is None)
 
 
 def _would_swap_holds(catalog: CatalogPlan, record: ServiceRecord, plain: str) -> bool:
     """Return whether the unqualified ID would give a service the holds of another node's, or shed its own."""
-    if record.node == consul_names.CLUSTER_NODE:
+    if record.node == catalog_names.CLUSTER_NODE:
         return False
-    qualified = consul_names.qualified_id(record.node, record.id)
-    service = (consul_names.NAMESPACE, record.label)
+    qualified = catalog_names.qualified_id(record.node, record.id)
+    service = (catalog_names.NAMESPACE, record.label)
     keys = [core_keys.key(core_keys.HOLDS, *service, instance) for instance in (plain, qualified)]
     if all(catalog.plan.key(key) is None for key in keys):
         return False  # these reads are guarded, so the usual registration needs no read barrier
     store = catalog.plan.store
-    if store.intent(consul_names.NAMESPACE, record.label, qualified).holds:
+    if store.intent(catalog_names.NAMESPACE, record.label, qualified).holds:
         return True
-    return store.intent(consul_names.NAMESPACE, record.label, plain).node not in ("", record.node)
+    return store.intent(catalog_names.NAMESPACE, record.label, plain).node not in ("", record.node)
 
 
 def _write_service(catalog: CatalogPlan, record: ServiceRecord, previous: ServiceRecord | None) -> None:
@@ -209,16 +209,16 @@ def _write_service(catalog: CatalogPlan, record: ServiceRecord, previous: Servic
     instance = instance_of(record)
     moves = previous is not None and previous.node != record.node
     if previous is not None and moves:
-        catalog.plan.delete(consul_names.service_id_key(previous.node, previous.id))
+        catalog.plan.delete(catalog_names.service_id_key(previous.node, previous.id))
     if previous is not None and not record.origin:
         record = replace(record, origin=previous.origin, local=previous.local, file_agent=previous.file_agent)
     else:
         if previous is not None and (previous.node, previous.origin) != (record.node, record.origin):
             ownership.release(catalog.plan, "service", previous)
         _claim_service(catalog, record, catalog.instances.specs[record.label, instance])
-    catalog.plan.ensure(consul_names.service_id_key(record.node, record.id), service_pointer(record))
+    catalog.plan.ensure(catalog_names.service_id_key(record.node, record.id), service_pointer(record))
     catalog.changes_definitions |= catalog.plan.ensure(
-        core_keys.key(consul_names.SERVICES, record.label, instance), encode(record)
+        core_keys.key(catalog_names.SERVICES, record.label, instance), encode(record)
     )
     if previous is not None and moves:
         for check in catalog.planned.checks_of(record.label, instance):
@@ -255,7 +255,7 @@ def detach(catalog: CatalogPlan, check: CheckRecord) -> None:
     record = catalog.planned.service_at(check.label, check.instance) if check.label else None
     if record is not None and record.local:
         catalog.plan.put(
-            core_keys.key(consul_names.SERVICES, check.label, check.instance),
+            core_keys.key(catalog_names.SERVICES, check.label, check.instance),
             encode(replace(record, local=False)),
         )
         catalog.instances.affected.add((check.label, check.instance))
@@ -314,12 +314,12 @@ def drop_service(
         return True
     if not catalog.is_orphan(record.label, instance):
         detail = detail or check_plan.hidden_failure(catalog, record.label, instance)
-        catalog.plan.change(Deregister(consul_names.NAMESPACE, record.label, instance, reason=reason, detail=detail))
+        catalog.plan.change(Deregister(catalog_names.NAMESPACE, record.label, instance, reason=reason, detail=detail))
     if not check_plan.delete_checks(catalog, record.label, instance):
         return False
-    catalog.plan.delete(core_keys.key(consul_names.SERVICES, record.label, instance))
-    catalog.plan.delete(consul_names.service_id_key(record.node, record.id))
-    if stored.local and catalog.plan.key(brake := consul_names.brake_key(record.label, instance)) is not None:
+    catalog.plan.delete(core_keys.key(catalog_names.SERVICES, record.label, instance))
+    catalog.plan.delete(catalog_names.service_id_key(record.node, record.id))
+    if stored.local and catalog.plan.key(brake := catalog_names.brake_key(record.label, instance)) is not None:
         catalog.plan.delete(brake)
     ownership.release(catalog.plan, "service", stored)
     return True
@@ -330,9 +330,9 @@ def remove_node_if_left(catalog: CatalogPlan, name: str) -> None:
     node = catalog.node(name)
     if node is None or not node.left:
         return
-    remaining = dict(catalog.plan.keys(consul_names.service_ids_prefix(name)))
+    remaining = dict(catalog.plan.keys(catalog_names.service_ids_prefix(name)))
     if not any(
-        consul_names.service_id_key(name, record.id) in remaining for record in catalog.planned.services_of(name)
+        catalog_names.service_id_key(name, record.id) in remaining for record in catalog.planned.services_of(name)
     ):
         catalog.plan.delete(core_keys.key(core_keys.NODES, name))
 
@@ -359,7 +359,7 @@ def remember_deregistration(catalog: CatalogPlan, node: str, id: str) -> None:
     """
     liveness = catalog.planned.check(node, agents.LIVENESS_CHECK)
     has_failed = liveness is not None and liveness.kind == LIVENESS and not catalog.planned.current(liveness).lease
-    may_write = catalog.access.allows("register", AccessTarget(consul_names.NAMESPACE)) and catalog.store_outputs
+    may_write = catalog.access.allows("register", AccessTarget(catalog_names.NAMESPACE)) and catalog.store_outputs
     if has_failed and may_write:
         lease = new_lease_id()
         catalog.plan.grant(lease, DEREGISTRATION_TTL_MS)
@@ -373,4 +373,4 @@ def is_deregistered(catalog: CatalogPlan, node: str, id: str, created: int) -> b
 
 
 def _deregistration_key(node: str, id: str) -> str:
-    return core_keys.key(consul_names.FORMER_OWNERS, "agent", consul_names.qualified_id(node, id))
+    return core_keys.key(catalog_names.FORMER_OWNERS, "agent", catalog_names.qualified_id(node, id))

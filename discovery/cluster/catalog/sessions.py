@@ -19,18 +19,13 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
-from discovery import limits
-from discovery.command import Delete, Revoke
-from discovery.consul import agent_membership
-from discovery.consul.plan import BatchPlan, Write, commit_keys
-from discovery.errors import ClientError, Overloaded, PreconditionFailed, RegistryError, TooLarge
-from discovery.lease.ids import new_lease_id
-from discovery.model import Change, ChangeSet, KeyRecord
-from discovery.registry.leader_loop import scan_keys
-from discovery.registry.served import ServedRegistry
-from discovery.reserved_keys import consul_names, core_keys, kv_entry
-from discovery.reserved_keys.agents import LIVENESS_CHECK, TTL_MS
-from discovery.reserved_keys.consul_records import (
+from discovery.base import limits
+from discovery.base.command import Delete, Revoke
+from discovery.base.errors import ClientError, Overloaded, PreconditionFailed, RegistryError, TooLarge
+from discovery.base.model import Change, ChangeSet, KeyRecord
+from discovery.base.reserved_keys import catalog_names, core_keys, kv_entry
+from discovery.base.reserved_keys.agents import LIVENESS_CHECK, TTL_MS
+from discovery.base.reserved_keys.catalog_records import (
     LOCK_DELAY_MS_MAX,
     LockRecord,
     QueryRecord,
@@ -38,12 +33,17 @@ from discovery.reserved_keys.consul_records import (
     check_at,
     session_at,
 )
-from discovery.reserved_keys.core_keys import decode
-from discovery.store import Store
-from discovery.validation import key_rules
+from discovery.base.reserved_keys.core_keys import decode
+from discovery.base.validation import key_rules
+from discovery.cluster.catalog import agent_membership
+from discovery.cluster.catalog.plan import BatchPlan, Write, commit_keys
+from discovery.cluster.lease.ids import new_lease_id
+from discovery.cluster.registry.leader_loop import scan_keys
+from discovery.cluster.registry.served import ServedRegistry
+from discovery.cluster.store import Store
 
 if TYPE_CHECKING:  # an edge uses this module too, and has no registry
-    from discovery.registry.service import Registry
+    from discovery.cluster.registry.service import Registry
 
 logger: Final = logging.getLogger(__name__)
 
@@ -74,20 +74,20 @@ class SessionInvalidator:
         if (plan := _plan_destroy(self._registry.store, session)) is not None:
             with contextlib.suppress(PreconditionFailed, TooLarge, Overloaded):
                 await self._write(plan.batch())
-        key = core_keys.key(consul_names.SESSIONS, session)
+        key = core_keys.key(catalog_names.SESSIONS, session)
         while (record := self._registry.store.key(key)) is not None:  # a renewal may move it to another lease
             await self._write(Revoke(record.lease) if record.lease else Delete(key))
 
     async def release_locks(self, session: str) -> bool:
         """Release one batch of the locks of an ended session. Return whether none are left."""
-        markers = self._registry.store.keys(consul_names.locks_prefix(session), None, LOCKS_PER_BATCH)
+        markers = self._registry.store.keys(catalog_names.locks_prefix(session), None, LOCKS_PER_BATCH)
         released = await asyncio.gather(*(self._release_lock(session, marker) for marker, _ in markers))
         return all(released) and len(markers) < LOCKS_PER_BATCH
 
     async def _release_lock(self, session: str, marker: str) -> bool:
         """Release one lock. Return false if the session still exists or a concurrent write interfered."""
         plan = BatchPlan(self._registry.store)
-        if plan.key(core_keys.key(consul_names.SESSIONS, session)) is not None:
+        if plan.key(core_keys.key(catalog_names.SESSIONS, session)) is not None:
             return False
         _plan_release(plan, marker)
         return await commit_keys(plan, self._write)
@@ -95,14 +95,14 @@ class SessionInvalidator:
 
 def _plan_destroy(store: Store, session: str) -> BatchPlan | None:
     """Plan the end of a session with all its locks; return ``None`` if it is gone or needs several commands."""
-    plan, key = BatchPlan(store), core_keys.key(consul_names.SESSIONS, session)
+    plan, key = BatchPlan(store), core_keys.key(catalog_names.SESSIONS, session)
     record = plan.key(key)
     if record is None or (record.lease and not store.lease_terms()[record.lease].implicit):
         return None  # a separately granted lease would outlive the key and still accept renewals
-    if len(store.keys(consul_names.locks_prefix(session), None, limits.TXN_OPS_MAX + 1)) > limits.TXN_OPS_MAX:
+    if len(store.keys(catalog_names.locks_prefix(session), None, limits.TXN_OPS_MAX + 1)) > limits.TXN_OPS_MAX:
         return None
     plan.delete(key)
-    for marker, _ in plan.keys(consul_names.locks_prefix(session)):
+    for marker, _ in plan.keys(catalog_names.locks_prefix(session)):
         if plan.full:
             return None
         _plan_release(plan, marker)
@@ -116,7 +116,7 @@ def _plan_release(plan: BatchPlan, marker: str) -> None:
     lock = None if record is None else decode(record.value, LockRecord)
     if lock is None or not _is_valid_marker(marker, lock) or (stored := plan.key(lock.key)) is None:
         return
-    if lock.key.startswith(consul_names.QUERIES):  # a prepared query that is bound to the session
+    if lock.key.startswith(catalog_names.QUERIES):  # a prepared query that is bound to the session
         if (query := decode(stored.value, QueryRecord)) is not None and query.session == lock.session:
             plan.delete(lock.key)
         return
@@ -134,8 +134,8 @@ def _plan_release(plan: BatchPlan, marker: str) -> None:
 
 def _is_valid_marker(marker: str, lock: LockRecord) -> bool:
     """Return whether a marker matches its lock. Clients of ``/api/v1`` can write arbitrary values to these keys."""
-    is_consul_key = lock.key.startswith((consul_names.KV, consul_names.QUERIES)) and not key_rules.key(lock.key)
-    return is_consul_key and marker == consul_names.lock_key(lock.session, lock.key)
+    is_consul_key = lock.key.startswith((catalog_names.KV, catalog_names.QUERIES)) and not key_rules.key(lock.key)
+    return is_consul_key and marker == catalog_names.lock_key(lock.session, lock.key)
 
 
 # Lock delays
@@ -146,7 +146,7 @@ def _start_delay(plan: BatchPlan, key: str, delay_ms: int) -> None:
     plan.use_reserve = True  # allowed in a full store, because a lock cannot be released without its delay
     lease = new_lease_id()
     plan.grant(lease, max(limits.LEASE_TTL_MS_MIN, delay_ms))
-    plan.put(consul_names.delay_key(key), b"%d" % delay_ms, lease)
+    plan.put(catalog_names.delay_key(key), b"%d" % delay_ms, lease)
 
 
 async def expired_delays(delays: Sequence[KeyRecord], get_remaining_ms: Remaining) -> set[int]:
@@ -191,10 +191,10 @@ class SessionReaper:
 
     async def load(self) -> None:
         """Queue all sessions and lock holders. Changes before this term were only tracked by the previous leader."""
-        async for key, record in scan_keys(lambda: self._registry.store, consul_names.SESSIONS):
+        async for key, record in scan_keys(lambda: self._registry.store, catalog_names.SESSIONS):
             self._on_session_change(key, record)
-        async for key, _ in scan_keys(lambda: self._registry.store, consul_names.LOCKS):
-            self.due[core_keys.parts(key, consul_names.LOCKS)[0]] = None
+        async for key, _ in scan_keys(lambda: self._registry.store, catalog_names.LOCKS):
+            self.due[core_keys.parts(key, catalog_names.LOCKS)[0]] = None
 
     def reset(self) -> None:
         """Clear the tracked sessions after losing leadership."""
@@ -211,11 +211,11 @@ class SessionReaper:
     def _on_key_change(self, change: Change) -> None:
         for id in self._watchers.get(change.name, ()):
             self.due[id] = None
-        if change.name.startswith(consul_names.SESSIONS):
+        if change.name.startswith(catalog_names.SESSIONS):
             self._on_session_change(change.name, change.record if isinstance(change.record, KeyRecord) else None)
 
     def _on_session_change(self, key: str, record: KeyRecord | None) -> None:
-        [id, *_] = core_keys.parts(key, consul_names.SESSIONS)
+        [id, *_] = core_keys.parts(key, catalog_names.SESSIONS)
         session = session_at(key, record)
         self._unwatch(id)
         if session is not None:
@@ -224,7 +224,11 @@ class SessionReaper:
 
     def _watch(self, session: SessionRecord) -> None:
         keys, liveness = session.watched, agent_membership.check_key(session.node)
-        if session.node != consul_names.CLUSTER_NODE and LIVENESS_CHECK in session.node_checks and liveness not in keys:
+        if (
+            session.node != catalog_names.CLUSTER_NODE
+            and LIVENESS_CHECK in session.node_checks
+            and liveness not in keys
+        ):
             self._nodes[session.id] = session.node
             keys = (*keys, liveness)
         self._watched[session.id] = keys
@@ -282,7 +286,7 @@ class SessionReaper:
 
     def _has_ended(self, id: str) -> bool:
         """Return whether a session is gone or no longer valid."""
-        key = core_keys.key(consul_names.SESSIONS, id)
+        key = core_keys.key(catalog_names.SESSIONS, id)
         record = self._registry.store.key(key)
         session = session_at(key, record)
         if session is None:
@@ -315,7 +319,7 @@ class SessionReaper:
             record = store.key(key)
             if record is None:
                 return f"{key} was deregistered"
-            check = check_at(key, record) if key.startswith(consul_names.CHECKS) else None
+            check = check_at(key, record) if key.startswith(catalog_names.CHECKS) else None
             if check is not None and check.status == "critical":
                 return f"check {check.id} is critical"
         if session.id not in self._nodes:

@@ -13,12 +13,10 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery.consul.plan import BatchPlan, PlannedCatalog
-from discovery.lease.ids import new_lease_id
-from discovery.model import Instance, Mirror, MirroredCheck
-from discovery.reserved_keys import consul_names, mirrored
-from discovery.reserved_keys.agents import LIVENESS_CHECK
-from discovery.reserved_keys.consul_records import (
+from discovery.base.model import Instance, Mirror, MirroredCheck
+from discovery.base.reserved_keys import catalog_names, mirrored
+from discovery.base.reserved_keys.agents import LIVENESS_CHECK
+from discovery.base.reserved_keys.catalog_records import (
     MAINTENANCE,
     STATUSES,
     CheckRecord,
@@ -28,7 +26,9 @@ from discovery.reserved_keys.consul_records import (
     instance_of,
     key_of,
 )
-from discovery.traffic import health
+from discovery.base.traffic import health
+from discovery.cluster.catalog.plan import BatchPlan, PlannedCatalog
+from discovery.cluster.lease.ids import new_lease_id
 
 REMEMBERED_MS: Final = 600_000
 """How long after a takeover a check that is registered separately still gets its mirrored status."""
@@ -43,7 +43,7 @@ def mirror_instance_id(planned: PlannedCatalog, record: ServiceRecord, node: str
     Args:
         node: the node of the service, or for one on the cluster node the agent that took the registration.
     """
-    instance = consul_names.mirror_id(node, record.id)
+    instance = catalog_names.mirror_id(node, record.id)
     spec = mirror_at(planned.plan, record.label, instance)
     if spec is None or (mirrored.node_name(spec), mirrored.service_id(spec)) != (node, record.id):
         return ""
@@ -90,7 +90,7 @@ def waiting_node_checks(planned: PlannedCatalog, node: str, mirror: Instance) ->
         check = planned.check(node, id)
         if check is None or check.label or check.status != "critical" or not expects_result(check):
             continue
-        if check.create == check.modify and planned.plan.key(consul_names.output_key(key_of(check))) is None:
+        if check.create == check.modify and planned.plan.key(catalog_names.output_key(key_of(check))) is None:
             yield replace(check, status=status, output=_OUTPUT)
 
 
@@ -128,7 +128,7 @@ def handed_over(spec: Instance, record: ServiceRecord, node: NodeRecord, sync: s
     checks = (MirroredCheck("_handover", "Handover", health.as_check(spec.status, spec.warning)),)
     return replace(
         spec,
-        id=consul_names.mirror_id(node.name, record.id),
+        id=catalog_names.mirror_id(node.name, record.id),
         node="",
         local=False,
         inherits_address=False,
@@ -139,4 +139,4 @@ def handed_over(spec: Instance, record: ServiceRecord, node: NodeRecord, sync: s
 
 
 def _key(node: str, id: str) -> str:
-    return consul_names.INHERITED + consul_names.qualified_id(node, id)
+    return catalog_names.INHERITED + catalog_names.qualified_id(node, id)

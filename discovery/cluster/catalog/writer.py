@@ -17,13 +17,10 @@ from typing import Final
 
 import msgspec
 
-from discovery import limits
-from discovery.access import acl
-from discovery.command import Batch, Register, Written, encode
-from discovery.consul.fields import ConsulError
-from discovery.consul.group_commit import GroupCommit
-from discovery.consul.planner import CatalogPlan
-from discovery.errors import (
+from discovery.base import limits
+from discovery.base.access import acl
+from discovery.base.command import Batch, Register, Written, encode
+from discovery.base.errors import (
     ClientError,
     NotApplied,
     NotFound,
@@ -32,12 +29,15 @@ from discovery.errors import (
     PreconditionFailed,
     TooLarge,
 )
-from discovery.registry.served import ServedRegistry
-from discovery.registry.write_locks import WriteLocks
-from discovery.reserved_keys import consul_names
-from discovery.retry.backoff import retry_delay_s
-from discovery.store import Store
-from discovery.store.failure_text import to_exception
+from discovery.base.reserved_keys import catalog_names
+from discovery.base.retry.backoff import retry_delay_s
+from discovery.cluster.catalog.fields import ConsulError
+from discovery.cluster.catalog.group_commit import GroupCommit
+from discovery.cluster.catalog.planner import CatalogPlan
+from discovery.cluster.registry.served import ServedRegistry
+from discovery.cluster.registry.write_locks import WriteLocks
+from discovery.cluster.store import Store
+from discovery.cluster.store.failure_text import to_exception
 
 BACKOFF_S_MIN: Final = 0.004
 BACKOFF_S_MAX: Final = 0.5
@@ -259,7 +259,7 @@ def _size_remedy(batch: Batch) -> str:
     specs = [change.instance for change in batch.instances if isinstance(change, Register)]
     sizes = {
         "send fewer checks at once": sum(
-            len(put.value) for put in batch.puts if put.key.startswith(consul_names.CHECKS)
+            len(put.value) for put in batch.puts if put.key.startswith(catalog_names.CHECKS)
         ),
         "send fewer or shorter tags": 2 * sum(len(msgspec.json.encode(spec.tags)) for spec in specs),
         "send less metadata": 2 * sum(len(msgspec.json.encode(spec.meta)) for spec in specs),

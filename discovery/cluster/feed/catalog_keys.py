@@ -2,8 +2,8 @@
 
 Consul nodes, prepared queries, the cluster settings, the state of site syncs and service addresses are keys in the
 store. Workers receive each as a *pseudo-instance*: an instance in the namespace ``""``, whose ID is the key. That of an
-agent has its :class:`discovery.traffic.hosts.Host` as JSON in the field ``host``. That of a service address has its
-record there. A worker decodes them to the types of :mod:`.records`.
+agent has its :class:`discovery.base.traffic.hosts.Host` as JSON in the field ``host``. That of a service address has
+its record there. A worker decodes them to the types of :mod:`.records`.
 """
 
 from __future__ import annotations
@@ -12,17 +12,17 @@ from typing import Final
 
 import msgspec
 
-from discovery import model
-from discovery.naming.zones import CONSUL_ZONE
-from discovery.reserved_keys import service_addresses, sync_keys
-from discovery.reserved_keys.agents import read_settings
-from discovery.reserved_keys.consul_names import QUERIES
-from discovery.reserved_keys.core_keys import NODES, SETTINGS
-from discovery.reserved_keys.prepared_queries import failover_names
-from discovery.reserved_keys.sync_keys import SITE_ROOT
-from discovery.traffic import placement
-from discovery.traffic.hosts import Host, HostNetwork
-from discovery.validation import address_rules
+from discovery.base import model
+from discovery.base.naming.zones import CONSUL_ZONE
+from discovery.base.reserved_keys import service_addresses, sync_keys
+from discovery.base.reserved_keys.agents import read_settings
+from discovery.base.reserved_keys.catalog_names import QUERIES
+from discovery.base.reserved_keys.core_keys import NODES, SETTINGS
+from discovery.base.reserved_keys.prepared_queries import failover_names
+from discovery.base.reserved_keys.sync_keys import SITE_ROOT
+from discovery.base.traffic import placement
+from discovery.base.traffic.hosts import Host, HostNetwork
+from discovery.base.validation import address_rules
 
 DNS_LOCATIONS: Final = {
     NODES: ("", "node"),

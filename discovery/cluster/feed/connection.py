@@ -1,4 +1,4 @@
-"""The node's end of one DNS worker's feed connection. :mod:`discovery.feed.server` owns these connections.
+"""The node's end of one DNS worker's feed connection. :mod:`discovery.cluster.feed.server` owns these connections.
 
 The feed streams registry changes to the worker, which keeps a *copy* of the DNS data. Revisions are comparable only
 within one *history*; a bootstrap, restore or recovery starts a new one.
@@ -20,17 +20,17 @@ from collections import deque
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Final, Literal, cast
 
-from discovery import limits
-from discovery.errors import Compacted, Unavailable
-from discovery.feed import consul_keys, frames
-from discovery.feed.silence import Silence
-from discovery.mappings import changed_keys
-from discovery.model import Instance, InstanceRecord, ServiceRecord
-from discovery.naming import sites
-from discovery.store import Store
+from discovery.base import limits
+from discovery.base.errors import Compacted, Unavailable
+from discovery.base.mappings import changed_keys
+from discovery.base.model import Instance, InstanceRecord, ServiceRecord
+from discovery.base.naming import sites
+from discovery.cluster.feed import catalog_keys, frames
+from discovery.cluster.feed.silence import Silence
+from discovery.cluster.store import Store
 
 if TYPE_CHECKING:
-    from discovery.feed.server import FeedHub
+    from discovery.cluster.feed.server import FeedHub
 
 logger: Final = logging.getLogger(__name__)
 
@@ -308,8 +308,8 @@ class WorkerConnection(asyncio.Protocol):
         instances, services = list(store.all_instances()), list(store.all_services())
         if self.format == frames.PARTIAL_FORMAT:
             instances = [record for record in instances if not _is_placeholder(record.spec)]
-        keys = [item for prefix in consul_keys.DNS_LOCATIONS for item in store.keys(prefix)]
-        specs = (consul_keys.dns_instance(key, record.value) for key, record in keys)
+        keys = [item for prefix in catalog_keys.DNS_LOCATIONS for item in store.keys(prefix)]
+        specs = (catalog_keys.dns_instance(key, record.value) for key, record in keys)
         instances += [frames.key_record(spec) for spec in specs if spec is not None]
         if self.history != store.history:
             self.acked = -1

@@ -1,8 +1,8 @@
 """Wire format of the feed to edges (``GET /api/v1/feed``): a full state, then incremental frames. No I/O.
 
 An edge keeps a copy of the registry outside the Raft cluster. A full state is a gzip-compressed snapshot
-(:mod:`discovery.store.snapshot`) without the sections that only nodes need. An edge stores its state on disk in the
-same format. Frames are length-prefixed msgpack arrays, as in :mod:`discovery.feed.frames`:
+(:mod:`discovery.cluster.store.snapshot`) without the sections that only nodes need. An edge stores its state on disk in
+the same format. Frames are length-prefixed msgpack arrays, as in :mod:`discovery.cluster.feed.frames`:
 
 * :class:`ChangeSets`: the next revisions, complete and without gaps;
 * :class:`Compressed`: a large :class:`ChangeSets` frame;
@@ -21,14 +21,14 @@ from typing import Final
 
 import msgspec
 
-from discovery import limits
-from discovery.errors import CorruptData
-from discovery.feed import frames
-from discovery.model import ChangeSet, Token
-from discovery.raft.protocol.status import MemberStatus
-from discovery.store import Snapshot, Store
-from discovery.store.replica import SideData
-from discovery.store.snapshot.writer import NODE_ONLY, ChangeRow, Converter, change_rows
+from discovery.base import limits
+from discovery.base.errors import CorruptData
+from discovery.base.model import ChangeSet, Token
+from discovery.cluster.feed import frames
+from discovery.cluster.raft.protocol.status import MemberStatus
+from discovery.cluster.store import Snapshot, Store
+from discovery.cluster.store.replica import SideData
+from discovery.cluster.store.snapshot.writer import NODE_ONLY, ChangeRow, Converter, change_rows
 
 CONTENT_TYPE: Final = "application/vnd.discovery.feed"
 STATE_TYPE: Final = "application/gzip"
@@ -96,7 +96,7 @@ def change_sets_frame(store: Store, change_sets: Sequence[ChangeSet], convert: C
 
 
 def decode(body: bytes) -> Frame:
-    """Decode a frame from a node. Raises :class:`discovery.feed.frames.FeedError`."""
+    """Decode a frame from a node. Raises :class:`discovery.cluster.feed.frames.FeedError`."""
     try:
         frame = _decoder.decode(body)
         if isinstance(frame, Compressed):

@@ -1,7 +1,7 @@
 """Wire format of the feed, which carries the registry from a node to its DNS workers over a Unix socket. No I/O.
 
 A frame is a big-endian 32-bit body length followed by a msgpack array ``[tag, …fields]``. The node's side is
-:mod:`discovery.feed.server`, and the worker's side is ``dns/server/feed_client.py``.
+:mod:`discovery.cluster.feed.server`, and the worker's side is ``dns/server/feed_client.py``.
 
 Each worker keeps a *copy* of the DNS data. A *history* is the ID of one sequence of revisions; a bootstrap, restore
 or recovery starts a new one.
@@ -47,15 +47,15 @@ from typing import Final
 
 import msgspec
 
-from discovery import limits
-from discovery.feed import consul_keys
-from discovery.model import Change, ChangeSet, Instance, InstanceRecord, KeyRecord, ServiceRecord
+from discovery.base import limits
+from discovery.base.model import Change, ChangeSet, Instance, InstanceRecord, KeyRecord, ServiceRecord
+from discovery.cluster.feed import catalog_keys
 
 PROTOCOL: Final = 1
 FORMAT: Final = 5
 """The format of a complete copy."""
 PARTIAL_FORMAT: Final = 1
-"""The format of a copy from a saved state that lacks fields (:mod:`discovery.edge.state_file`)."""
+"""The format of a copy from a saved state that lacks fields (:mod:`discovery.daemon.edge.state_file`)."""
 ITEMS_PER_FRAME: Final = 256
 _LENGTH: Final = struct.Struct("!I")
 LENGTH_BYTES: Final = _LENGTH.size
@@ -319,13 +319,13 @@ class Splitter:
 
 
 def dns_changes(changes: Iterable[Change]) -> tuple[DnsChange, ...]:
-    """Return the changes that affect DNS. These include the keys of :data:`consul_keys.DNS_LOCATIONS`."""
+    """Return the changes that affect DNS. These include the keys of :data:`catalog_keys.DNS_LOCATIONS`."""
     return tuple(filter(None, map(_dns_change, changes)))
 
 
 def _dns_change(change: Change) -> DnsChange | None:
     if change.resource == "key":
-        location = consul_keys.dns_location(change.name)
+        location = catalog_keys.dns_location(change.name)
         return _key_change(change, location) if location is not None else None
     if isinstance(change.record, InstanceRecord):
         return PutInstance(change.record)
@@ -340,7 +340,7 @@ def _dns_change(change: Change) -> DnsChange | None:
 
 def _key_change(change: Change, location: tuple[str, str]) -> DnsChange:
     record = change.record
-    spec = consul_keys.dns_instance(change.name, record.value) if isinstance(record, KeyRecord) else None
+    spec = catalog_keys.dns_instance(change.name, record.value) if isinstance(record, KeyRecord) else None
     return DropInstance(*location, change.name) if spec is None else PutInstance(key_record(spec))
 
 

@@ -9,13 +9,13 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from discovery.feed.consul_keys import DNS_LOCATIONS, OWN_HOST
-from discovery.model import Instance
-from discovery.reserved_keys import service_addresses
-from discovery.reserved_keys.core_keys import NODES, SETTINGS
-from discovery.reserved_keys.service_addresses import AddressRecord
-from discovery.reserved_keys.sync_keys import SITE_ROOT
-from discovery.traffic.hosts import Host
+from discovery.base.model import Instance
+from discovery.base.reserved_keys import service_addresses
+from discovery.base.reserved_keys.core_keys import NODES, SETTINGS
+from discovery.base.reserved_keys.service_addresses import AddressRecord
+from discovery.base.reserved_keys.sync_keys import SITE_ROOT
+from discovery.base.traffic.hosts import Host
+from discovery.cluster.feed.catalog_keys import DNS_LOCATIONS, OWN_HOST
 
 _host_decoder: Final = msgspec.json.Decoder(Host)
 

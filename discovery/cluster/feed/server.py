@@ -24,14 +24,20 @@ from typing import Final
 
 import msgspec
 
-from discovery import limits
-from discovery.conditions import SILENT_WORKER, Condition
-from discovery.feed import consul_keys, frames, silence
-from discovery.feed.connection import WorkerConnection, kernel_pid, last_dns_revision, reject_update, resolve_waiter
-from discovery.mappings import changed_keys
-from discovery.model import ChangeSet, Instance, InstanceRecord
-from discovery.store import Store
-from discovery.traffic.hosts import Host
+from discovery.base import limits
+from discovery.base.conditions import SILENT_WORKER, Condition
+from discovery.base.mappings import changed_keys
+from discovery.base.model import ChangeSet, Instance, InstanceRecord
+from discovery.base.traffic.hosts import Host
+from discovery.cluster.feed import catalog_keys, frames, silence
+from discovery.cluster.feed.connection import (
+    WorkerConnection,
+    kernel_pid,
+    last_dns_revision,
+    reject_update,
+    resolve_waiter,
+)
+from discovery.cluster.store import Store
 
 logger: Final = logging.getLogger(__name__)
 
@@ -175,7 +181,7 @@ class FeedHub:
 
     def set_own_host(self, host: Host) -> None:
         """Describe this host to the workers. It is an override, so it reaches them without a quorum."""
-        self._own_host = {consul_keys.OWN_HOST: consul_keys.own_host_instance(host)}
+        self._own_host = {catalog_keys.OWN_HOST: catalog_keys.own_host_instance(host)}
         if self.overrides is not None:
             self._set_overrides({**self.overrides, **self._own_host}, list(self._own_host))
 

@@ -25,13 +25,13 @@ from typing import Annotated, Final
 
 import msgspec
 
-from discovery import limits
-from discovery.command import LeaseEffect
-from discovery.errors import InvalidInput, NotApplied, RegistryError
-from discovery.lease.evictions import Evictor
-from discovery.lease.leadership import Consensus, Leadership
-from discovery.store import Store
-from discovery.system.tasks import BackgroundTasks
+from discovery.base import limits
+from discovery.base.command import LeaseEffect
+from discovery.base.errors import InvalidInput, NotApplied, RegistryError
+from discovery.base.system.tasks import BackgroundTasks
+from discovery.cluster.lease.evictions import Evictor
+from discovery.cluster.lease.leadership import Consensus, Leadership
+from discovery.cluster.store import Store
 
 logger: Final = logging.getLogger(__name__)
 

@@ -12,11 +12,11 @@ import logging
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from discovery import limits
-from discovery.command import Checkpoint, Failure, encode
-from discovery.errors import NotApplied, RegistryError
-from discovery.lease.leadership import Consensus, Leadership, retrieve_exception
-from discovery.system.tasks import BackgroundTasks
+from discovery.base import limits
+from discovery.base.command import Checkpoint, Failure, encode
+from discovery.base.errors import NotApplied, RegistryError
+from discovery.base.system.tasks import BackgroundTasks
+from discovery.cluster.lease.leadership import Consensus, Leadership, retrieve_exception
 
 logger: Final = logging.getLogger(__name__)
 

@@ -18,13 +18,13 @@ import logging
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from typing import Any, Final
 
-from discovery import limits
-from discovery.command import Evict, Failure, Unbrake, Written, encode
-from discovery.errors import NotApplied, RegistryError
-from discovery.lease.leadership import Consensus, Leadership
-from discovery.lease.lessor import ExpiredLease, Lessor
-from discovery.store import Store
-from discovery.system.tasks import BackgroundTasks, wait_for_event
+from discovery.base import limits
+from discovery.base.command import Evict, Failure, Unbrake, Written, encode
+from discovery.base.errors import NotApplied, RegistryError
+from discovery.base.system.tasks import BackgroundTasks, wait_for_event
+from discovery.cluster.lease.leadership import Consensus, Leadership
+from discovery.cluster.lease.lessor import ExpiredLease, Lessor
+from discovery.cluster.store import Store
 
 logger: Final = logging.getLogger(__name__)
 

@@ -20,16 +20,16 @@ from typing import Any, Final
 
 import msgspec
 
-from discovery import limits
-from discovery.errors import InvalidInput, NotApplied, OutcomeUnknown, Overloaded, RegistryError
-from discovery.lease.batcher import Batcher
-from discovery.lease.checkpoints import Checkpointer
-from discovery.lease.evictions import Evictor
-from discovery.lease.leadership import Consensus, Leadership
-from discovery.lease.lessor import Lessor
-from discovery.lease.remaining import RemainingTimes
-from discovery.model import InstanceRecord
-from discovery.store import Store
+from discovery.base import limits
+from discovery.base.errors import InvalidInput, NotApplied, OutcomeUnknown, Overloaded, RegistryError
+from discovery.base.model import InstanceRecord
+from discovery.cluster.lease.batcher import Batcher
+from discovery.cluster.lease.checkpoints import Checkpointer
+from discovery.cluster.lease.evictions import Evictor
+from discovery.cluster.lease.leadership import Consensus, Leadership
+from discovery.cluster.lease.lessor import Lessor
+from discovery.cluster.lease.remaining import RemainingTimes
+from discovery.cluster.store import Store
 
 PERMANENT: Final = 0  # the instance has no lease
 MISSING: Final = -1  # the instance or lease does not exist

@@ -7,12 +7,12 @@ import logging
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from discovery.errors import Conflict
-from discovery.lease.lessor import LeaseClock, Lessor
-from discovery.raft.protocol.types import RaftStatus
+from discovery.base.errors import Conflict
+from discovery.cluster.lease.lessor import LeaseClock, Lessor
+from discovery.cluster.raft.protocol.types import RaftStatus
 
 if TYPE_CHECKING:  # an edge uses this module too, and has no Raft
-    from discovery.raft.admin import Admin
+    from discovery.cluster.raft.admin import Admin
 
 logger: Final = logging.getLogger(__name__)
 
@@ -20,7 +20,7 @@ TICK_S: Final = 0.05
 
 
 class Consensus(Protocol):
-    """The part of :class:`discovery.raft.node.Raft` that the registry uses."""
+    """The part of :class:`discovery.cluster.raft.node.Raft` that the registry uses."""
 
     async def propose(self, command: bytes, timeout_s: float, term: int | None = None, *, send_s: float = ...) -> Any:
         """Replicate a command and return its result. Raises NotApplied or OutcomeUnknown."""
@@ -88,7 +88,7 @@ class Leadership:
     Attributes:
         ready: this node is the leader and has applied the no-op of its term. Only then does the lessor have clocks.
         lessor: the lease clocks.
-        paused: lease time stands still (:mod:`discovery.lease.pause`).
+        paused: lease time stands still (:mod:`discovery.cluster.lease.pause`).
         evicted: the number of leases that this node has evicted as leader.
     """
 

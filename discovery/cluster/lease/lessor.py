@@ -8,17 +8,17 @@ The replicated state holds leases and their TTLs. Deadlines exist only here, in 
 2. ``promote`` gives every lease its full TTL, so a new leader's clocks start after every acknowledged heartbeat.
    A lease of 60 s or more continues from its checkpoint instead. That cannot make it expire early, because a heartbeat
    is acknowledged only after older checkpoints are cleared (``checkpointed``). After a planned leadership transfer,
-   ``shorten`` applies the previous leader's remaining times (:mod:`discovery.lease.carryover`).
+   ``shorten`` applies the previous leader's remaining times (:mod:`discovery.cluster.lease.carryover`).
 3. ``demote`` drops all clocks. Nothing expires on a node that is not the leader.
 4. Heartbeats renew a lease whose eviction is in flight (``evicting``), but are not acknowledged until the outcome is
    known. :meth:`Lessor.due` takes leases off the wheel. Each must then be put back (``still_due``, ``release``), kept
    by the eviction brake (``park``) or dropped (``forget``, ``demote``), or it would never expire.
 5. Time during which the process did not run (a pause, swapping) does not count: see :class:`LeaseClock`. Nor does time
-   during which clients reject its certificate (:mod:`discovery.lease.pause`).
+   during which clients reject its certificate (:mod:`discovery.cluster.lease.pause`).
 
 The data structure is a lazy timing wheel. A heartbeat only stores a float, and the lease is moved when its old bucket
 comes up. A second wheel, with buckets of one second, schedules the *checkpoints*: log entries with the remaining time
-of long leases that have missed heartbeats (:mod:`discovery.lease.checkpoints`).
+of long leases that have missed heartbeats (:mod:`discovery.cluster.lease.checkpoints`).
 """
 
 from __future__ import annotations
@@ -30,8 +30,8 @@ from typing import Final
 
 import msgspec
 
-from discovery import limits
-from discovery.store.tables.leases import LeaseRecord
+from discovery.base import limits
+from discovery.cluster.store.tables.leases import LeaseRecord
 
 BUCKETS_PER_S: Final = 50
 STALL_S: Final = 0.2

@@ -15,10 +15,10 @@ from typing import Final
 
 import msgspec
 
-from discovery import limits
-from discovery.errors import InvalidInput, NotApplied, RegistryError
-from discovery.lease.batcher import Batcher
-from discovery.lease.leadership import Consensus, Leadership
+from discovery.base import limits
+from discovery.base.errors import InvalidInput, NotApplied, RegistryError
+from discovery.cluster.lease.batcher import Batcher
+from discovery.cluster.lease.leadership import Consensus, Leadership
 
 KIND: Final = "remaining"
 BATCH_S: Final = 0.005  # interval between requests to the leader, unless BATCH_THRESHOLD reads are waiting

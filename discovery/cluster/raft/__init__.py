@@ -10,7 +10,7 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from discovery.raft.node import Raft, RaftConfig
+    from discovery.cluster.raft.node import Raft, RaftConfig
 
 __all__ = ["Raft", "RaftConfig"]
 
@@ -27,7 +27,7 @@ sys.modules.setdefault("pysyncobj.win_inet_pton", ModuleType("pysyncobj.win_inet
 def __getattr__(name: str) -> Any:
     """Import :mod:`.node` on first use, so that the I/O-free modules can be used without asyncio or sockets."""
     if name in __all__:
-        from discovery.raft import node
+        from discovery.cluster.raft import node
 
         return getattr(node, name)
     raise AttributeError(name)

@@ -17,13 +17,21 @@ from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
 
-from discovery import limits
-from discovery.errors import Conflict, InvalidInput, NotApplied, NotFound, OutcomeUnknown, RegistryError, Unavailable
-from discovery.raft.membership import Membership
-from discovery.raft.protocol.addresses import same_address
-from discovery.raft.protocol.bootstrap import MEMBERS_BYTES_MAX, members_bytes
-from discovery.raft.protocol.configuration import Add, Admit, Change, Remove, Update, decode_change
-from discovery.raft.protocol.types import RaftStatus
+from discovery.base import limits
+from discovery.base.errors import (
+    Conflict,
+    InvalidInput,
+    NotApplied,
+    NotFound,
+    OutcomeUnknown,
+    RegistryError,
+    Unavailable,
+)
+from discovery.cluster.raft.membership import Membership
+from discovery.cluster.raft.protocol.addresses import same_address
+from discovery.cluster.raft.protocol.bootstrap import MEMBERS_BYTES_MAX, members_bytes
+from discovery.cluster.raft.protocol.configuration import Add, Admit, Change, Remove, Update, decode_change
+from discovery.cluster.raft.protocol.types import RaftStatus
 
 logger: Final = logging.getLogger(__name__)
 _CHANGE_RPC: Final = "raft.change"

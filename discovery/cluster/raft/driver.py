@@ -25,11 +25,11 @@ import time
 from collections.abc import Callable, Hashable, Iterable
 from typing import Final, Protocol
 
-from discovery.errors import CorruptData, DiskFull, InvalidInput
-from discovery.raft.core.engine import Engine
-from discovery.raft.protocol import messages
-from discovery.raft.protocol.types import Job, Machine, Output, SnapshotStore, run_job
-from discovery.system.abort import abort_process
+from discovery.base.errors import CorruptData, DiskFull, InvalidInput
+from discovery.base.system.abort import abort_process
+from discovery.cluster.raft.core.engine import Engine
+from discovery.cluster.raft.protocol import messages
+from discovery.cluster.raft.protocol.types import Job, Machine, Output, SnapshotStore, run_job
 
 logger: Final = logging.getLogger(__name__)
 _CLOSE_TIMEOUT_S: Final = 5.0

@@ -14,10 +14,10 @@ from typing import Final
 
 import msgspec
 
-from discovery import feature_levels
-from discovery.errors import ConfigError
-from discovery.raft.protocol.addresses import is_mismatch, same_address
-from discovery.raft.protocol.bootstrap import (
+from discovery.base import feature_levels
+from discovery.base.errors import ConfigError
+from discovery.cluster.raft.protocol.addresses import is_mismatch, same_address
+from discovery.cluster.raft.protocol.bootstrap import (
     REJOIN_HINT,
     Announcement,
     bootstrap_cluster,
@@ -25,10 +25,10 @@ from discovery.raft.protocol.bootstrap import (
     is_foreign,
     join_cluster,
 )
-from discovery.raft.protocol.configuration import Configuration, Member
-from discovery.raft.protocol.identity import Identity
-from discovery.raft.storage.data_dir import DataDirectory, check_level
-from discovery.raft.transport.handshake import Refused, decode_announcement, encode_announcement
+from discovery.cluster.raft.protocol.configuration import Configuration, Member
+from discovery.cluster.raft.protocol.identity import Identity
+from discovery.cluster.raft.storage.data_dir import DataDirectory, check_level
+from discovery.cluster.raft.transport.handshake import Refused, decode_announcement, encode_announcement
 
 logger: Final = logging.getLogger(__name__)
 _INDEX_MAX: Final = 2**63 - 1  # a log index that no configuration reaches

@@ -22,25 +22,25 @@ from typing import Any, Final
 
 import msgspec
 
-from discovery import feature_levels, limits
-from discovery.errors import REPLACE_MEMBER, ConfigError, CorruptData, NotApplied, OutcomeUnknown, Unavailable
-from discovery.raft import status_report
-from discovery.raft.admin import AddressUpdater, Admin, MemberHooks
-from discovery.raft.core.engine import Engine
-from discovery.raft.driver import Driver
-from discovery.raft.membership import Membership, format_ids
-from discovery.raft.peers import PeerManager
-from discovery.raft.pending_calls import PendingCalls
-from discovery.raft.protocol.configuration import Change, Configuration
-from discovery.raft.protocol.types import Machine, RaftSettings, RaftStatus
-from discovery.raft.storage.data_dir import DataDirectory
-from discovery.raft.storage.snapshots import SnapshotStore
-from discovery.raft.storage.wal import Wal
-from discovery.raft.transport.handshake import SECRET_BYTES_MIN
-from discovery.raft.transport.pool import Transport
-from discovery.raft.transport.rpc import Handler
-from discovery.security.cert_reloader import CertReloader
-from discovery.system.abort import abort_process
+from discovery.base import feature_levels, limits
+from discovery.base.credentials.cert_reloader import CertReloader
+from discovery.base.errors import REPLACE_MEMBER, ConfigError, CorruptData, NotApplied, OutcomeUnknown, Unavailable
+from discovery.base.system.abort import abort_process
+from discovery.cluster.raft import status_report
+from discovery.cluster.raft.admin import AddressUpdater, Admin, MemberHooks
+from discovery.cluster.raft.core.engine import Engine
+from discovery.cluster.raft.driver import Driver
+from discovery.cluster.raft.membership import Membership, format_ids
+from discovery.cluster.raft.peers import PeerManager
+from discovery.cluster.raft.pending_calls import PendingCalls
+from discovery.cluster.raft.protocol.configuration import Change, Configuration
+from discovery.cluster.raft.protocol.types import Machine, RaftSettings, RaftStatus
+from discovery.cluster.raft.storage.data_dir import DataDirectory
+from discovery.cluster.raft.storage.snapshots import SnapshotStore
+from discovery.cluster.raft.storage.wal import Wal
+from discovery.cluster.raft.transport.handshake import SECRET_BYTES_MIN
+from discovery.cluster.raft.transport.pool import Transport
+from discovery.cluster.raft.transport.rpc import Handler
 
 
 class RaftConfig(msgspec.Struct, frozen=True):

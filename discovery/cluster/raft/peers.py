@@ -13,20 +13,20 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
-from discovery.errors import CorruptData, DiskFull, RegistryError
-from discovery.feature_levels import UnsupportedFeatureLevel
-from discovery.raft.core.engine import Engine
-from discovery.raft.driver import Driver
-from discovery.raft.membership import Membership
-from discovery.raft.protocol import messages
-from discovery.raft.protocol.bootstrap import Announcement, is_foreign
-from discovery.raft.protocol.configuration import Configuration
-from discovery.raft.protocol.identity import Identity
-from discovery.raft.storage.data_dir import DataDirectory
-from discovery.raft.transport.handshake import encode_announcement
-from discovery.raft.transport.pool import Transport
-from discovery.raft.transport.rpc import Rpc
-from discovery.security.cert_reloader import CertReloader
+from discovery.base.credentials.cert_reloader import CertReloader
+from discovery.base.errors import CorruptData, DiskFull, RegistryError
+from discovery.base.feature_levels import UnsupportedFeatureLevel
+from discovery.cluster.raft.core.engine import Engine
+from discovery.cluster.raft.driver import Driver
+from discovery.cluster.raft.membership import Membership
+from discovery.cluster.raft.protocol import messages
+from discovery.cluster.raft.protocol.bootstrap import Announcement, is_foreign
+from discovery.cluster.raft.protocol.configuration import Configuration
+from discovery.cluster.raft.protocol.identity import Identity
+from discovery.cluster.raft.storage.data_dir import DataDirectory
+from discovery.cluster.raft.transport.handshake import encode_announcement
+from discovery.cluster.raft.transport.pool import Transport
+from discovery.cluster.raft.transport.rpc import Rpc
 
 logger: Final = logging.getLogger(__name__)
 _ANNOUNCE_RPC: Final = "raft.announce"

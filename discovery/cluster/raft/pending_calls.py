@@ -11,7 +11,7 @@ import asyncio
 from functools import cached_property
 from typing import Any, Final
 
-from discovery.errors import OutcomeUnknown, RegistryError
+from discovery.base.errors import OutcomeUnknown, RegistryError
 
 GRACE_S: Final = 0.25
 """Extra time after the engine's own deadline, so that its more precise error normally comes first."""

@@ -18,11 +18,11 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery import feature_levels
-from discovery.errors import ConfigError, CorruptData
-from discovery.raft.core.install_snapshot import reconcile
-from discovery.raft.protocol import entries
-from discovery.raft.protocol.configuration import (
+from discovery.base import feature_levels
+from discovery.base.errors import ConfigError, CorruptData
+from discovery.cluster.raft.core.install_snapshot import reconcile
+from discovery.cluster.raft.protocol import entries
+from discovery.cluster.raft.protocol.configuration import (
     Configuration,
     ConfigurationHistory,
     FormerMember,
@@ -30,13 +30,13 @@ from discovery.raft.protocol.configuration import (
     split_snapshot,
     trim_former,
 )
-from discovery.raft.protocol.types import SaveSnapshot, save_snapshot
-from discovery.raft.storage.data_dir import IDENTITY_FILE, DataDirectory, check_level
-from discovery.raft.storage.disk import RealDisk
-from discovery.raft.storage.snapshots import SnapshotStore
-from discovery.raft.storage.wal import Wal
-from discovery.store.recovery import with_new_history
-from discovery.store.store import Store
+from discovery.cluster.raft.protocol.types import SaveSnapshot, save_snapshot
+from discovery.cluster.raft.storage.data_dir import IDENTITY_FILE, DataDirectory, check_level
+from discovery.cluster.raft.storage.disk import RealDisk
+from discovery.cluster.raft.storage.snapshots import SnapshotStore
+from discovery.cluster.raft.storage.wal import Wal
+from discovery.cluster.store.recovery import with_new_history
+from discovery.cluster.store.store import Store
 
 _SUPERSEDED_MAX: Final = 4  # cluster ids in an announcement, which must fit in a handshake
 _NO_STATE: Final = "holds no cluster state; recover another node, or restore a backup (docs/recovery.md)"

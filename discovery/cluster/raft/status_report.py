@@ -6,10 +6,11 @@ from pathlib import Path
 
 import msgspec
 
-from discovery import limits
-from discovery.raft.driver import Driver
-from discovery.raft.membership import Membership
-from discovery.raft.protocol.status import (
+from discovery.base import limits
+from discovery.base.credentials.cert_reloader import CertReloader
+from discovery.cluster.raft.driver import Driver
+from discovery.cluster.raft.membership import Membership
+from discovery.cluster.raft.protocol.status import (
     CertificateStatus,
     DiskStatus,
     EngineStatus,
@@ -17,9 +18,8 @@ from discovery.raft.protocol.status import (
     PeerStatus,
     RaftStatus,
 )
-from discovery.raft.storage.snapshots import SnapshotStore
-from discovery.raft.storage.wal import Wal
-from discovery.security.cert_reloader import CertReloader
+from discovery.cluster.raft.storage.snapshots import SnapshotStore
+from discovery.cluster.raft.storage.wal import Wal
 
 
 def status_before_bootstrap(

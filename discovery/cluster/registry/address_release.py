@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import msgspec
 
-from discovery.command import Batch, Guards, Put
-from discovery.reserved_keys import service_addresses
-from discovery.reserved_keys.service_addresses import AddressRecord
+from discovery.base.command import Batch, Guards, Put
+from discovery.base.reserved_keys import service_addresses
+from discovery.base.reserved_keys.service_addresses import AddressRecord
 
 
 def release(key: str, revision: int, address: str, now_s: int) -> Batch:

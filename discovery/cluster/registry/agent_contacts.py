@@ -12,18 +12,18 @@ from typing import Final, Protocol, runtime_checkable
 
 import msgspec
 
-from discovery import limits
-from discovery.conditions import Condition
-from discovery.errors import NotApplied, RegistryError
-from discovery.feed.frames import Sample
-from discovery.lease.heartbeats import MISSING, Beat
-from discovery.lease.leadership import Consensus
-from discovery.registry.call_board import CallBoard
-from discovery.registry.clocks import NodeClock
-from discovery.registry.metrics import condition_samples
-from discovery.registry.name_claims import NameClaims
-from discovery.reserved_keys.agents import TTL_MS
-from discovery.system.tasks import BackgroundTasks
+from discovery.base import limits
+from discovery.base.conditions import Condition
+from discovery.base.errors import NotApplied, RegistryError
+from discovery.base.reserved_keys.agents import TTL_MS
+from discovery.base.system.tasks import BackgroundTasks
+from discovery.cluster.feed.frames import Sample
+from discovery.cluster.lease.heartbeats import MISSING, Beat
+from discovery.cluster.lease.leadership import Consensus
+from discovery.cluster.registry.call_board import CallBoard
+from discovery.cluster.registry.clocks import NodeClock
+from discovery.cluster.registry.metrics import condition_samples
+from discovery.cluster.registry.name_claims import NameClaims
 
 # The RPC kind is sent between nodes of different versions and must not change.
 KIND: Final = "agent-contacts"
@@ -84,7 +84,7 @@ class AgentContacts:
     """The heartbeats of the edges that use one node.
 
     Args:
-        beat: renews leases, as :meth:`discovery.lease.heartbeats.HeartbeatService.beat`.
+        beat: renews leases, as :meth:`discovery.cluster.lease.heartbeats.HeartbeatService.beat`.
         revision: returns this node's revision.
         exists: returns whether an agent is registered, alive or failed.
         clock: returns monotonic seconds.

@@ -9,13 +9,13 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from discovery.model import ChangeSet, Instance, InstanceRecord, KeyRecord, is_label
-from discovery.registry.served import ServedRegistry
-from discovery.reserved_keys import core_keys
-from discovery.reserved_keys.agents import LIVENESS_CHECK, is_loopback, liveness_key
-from discovery.reserved_keys.core_keys import ALIVE, NODES
-from discovery.traffic import placement, reach
-from discovery.traffic.hosts import Host, HostNetwork, Hosts
+from discovery.base.model import ChangeSet, Instance, InstanceRecord, KeyRecord, is_label
+from discovery.base.reserved_keys import core_keys
+from discovery.base.reserved_keys.agents import LIVENESS_CHECK, is_loopback, liveness_key
+from discovery.base.reserved_keys.core_keys import ALIVE, NODES
+from discovery.base.traffic import placement, reach
+from discovery.base.traffic.hosts import Host, HostNetwork, Hosts
+from discovery.cluster.registry.served import ServedRegistry
 
 _AGENT_ALIVE: Final = f"{ALIVE}/"  # a node check has an empty service
 
@@ -40,7 +40,7 @@ class _Entry(NamedTuple):
 
 
 class AgentDirectory:
-    """The :class:`discovery.traffic.placement.Agents` of one node. Get it with :meth:`of`.
+    """The :class:`discovery.base.traffic.placement.Agents` of one node. Get it with :meth:`of`.
 
     It indexes the agents, and the other Consul nodes that have a locality.
 

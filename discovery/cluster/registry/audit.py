@@ -5,9 +5,9 @@ from __future__ import annotations
 import logging
 from typing import Final
 
-from discovery.command import AuditKind, Note
-from discovery.errors import RegistryError
-from discovery.registry.served import ServedRegistry
+from discovery.base.command import AuditKind, Note
+from discovery.base.errors import RegistryError
+from discovery.cluster.registry.served import ServedRegistry
 
 logger: Final = logging.getLogger("discovery.audit")
 

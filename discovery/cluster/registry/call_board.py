@@ -12,11 +12,11 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from discovery import limits
-from discovery.errors import RegistryError
-from discovery.lease.leadership import Consensus
-from discovery.reserved_keys.agents import HEARTBEAT_S
-from discovery.traffic.calls import HostCalls, Update
+from discovery.base import limits
+from discovery.base.errors import RegistryError
+from discovery.base.reserved_keys.agents import HEARTBEAT_S
+from discovery.base.traffic.calls import HostCalls, Update
+from discovery.cluster.lease.leadership import Consensus
 
 # The RPC kind is sent between nodes of different versions and must not change.
 KIND: Final = "agent-calls"

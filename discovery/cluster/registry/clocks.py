@@ -15,10 +15,10 @@ from typing import Final
 
 import msgspec
 
-from discovery.conditions import Condition
-from discovery.errors import RegistryError
-from discovery.lease.leadership import Consensus
-from discovery.reserved_keys.agents import HEARTBEAT_S, TTL_MS
+from discovery.base.conditions import Condition
+from discovery.base.errors import RegistryError
+from discovery.base.reserved_keys.agents import HEARTBEAT_S, TTL_MS
+from discovery.cluster.lease.leadership import Consensus
 
 KIND: Final = "clock"  # an RPC kind, which must not change
 HEADER: Final = "X-Registry-Clock-Offset"

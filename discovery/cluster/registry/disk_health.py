@@ -10,10 +10,10 @@ from typing import Final
 
 import msgspec
 
-from discovery import limits
-from discovery.errors import NotApplied, OutcomeUnknown, Overloaded
-from discovery.lease.leadership import Consensus, retrieve_exception
-from discovery.raft.protocol.types import RaftStatus
+from discovery.base import limits
+from discovery.base.errors import NotApplied, OutcomeUnknown, Overloaded
+from discovery.cluster.lease.leadership import Consensus, retrieve_exception
+from discovery.cluster.raft.protocol.types import RaftStatus
 
 _KIND: Final = "trouble"  # the peer request's name on the wire, which must not change
 _REPORT_TIMEOUT_S: Final = 1.0

@@ -14,7 +14,7 @@ from typing import Final
 
 import msgspec
 
-from discovery.errors import NotApplied
+from discovery.base.errors import NotApplied
 
 PATIENCE_S: Final = 3.0
 

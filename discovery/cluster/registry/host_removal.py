@@ -1,4 +1,4 @@
-"""Revoke the tokens of a host that is removed. See :mod:`discovery.access.host_tokens`."""
+"""Revoke the tokens of a host that is removed. See :mod:`discovery.base.access.host_tokens`."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ import contextlib
 import time
 from typing import Final
 
-from discovery import limits
-from discovery.access import host_tokens, token_lifecycle
-from discovery.command import Delete, DropToken, Put
-from discovery.errors import ClientError, Overloaded
-from discovery.registry.served import ServedRegistry
-from discovery.store import Store
+from discovery.base import limits
+from discovery.base.access import host_tokens, token_lifecycle
+from discovery.base.command import Delete, DropToken, Put
+from discovery.base.errors import ClientError, Overloaded
+from discovery.cluster.registry.served import ServedRegistry
+from discovery.cluster.store import Store
 
 REVOKED: Final = "X-Registry-Revoked"
 """The response header of a removal that names the host's token."""

@@ -8,12 +8,12 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable
 from typing import ClassVar, Final
 
-from discovery.errors import RegistryError
-from discovery.lease.leadership import Leadership
-from discovery.model import KeyRecord
-from discovery.retry.backoff import retry_delay_s
-from discovery.store import Store
-from discovery.system.tasks import wait_for_event
+from discovery.base.errors import RegistryError
+from discovery.base.model import KeyRecord
+from discovery.base.retry.backoff import retry_delay_s
+from discovery.base.system.tasks import wait_for_event
+from discovery.cluster.lease.leadership import Leadership
+from discovery.cluster.store import Store
 
 logger: Final = logging.getLogger(__name__)
 

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from discovery.access import join_token
-from discovery.conditions import Condition
+from discovery.base.access import join_token
+from discovery.base.conditions import Condition
 
 AWAITS_BACKUP: Final = "awaits_backup"
 OTHER_CLUSTER: Final = "other_cluster"

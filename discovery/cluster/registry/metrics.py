@@ -18,13 +18,14 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
-from discovery import __version__, conditions, limits
-from discovery.conditions import Condition
-from discovery.feed.frames import Sample
-from discovery.feed.server import FeedHub
-from discovery.raft.protocol.status import CertificateStatus, DiskStatus, RaftStatus
-from discovery.registry.served import ServedRegistry
-from discovery.store import Store
+from discovery import __version__
+from discovery.base import conditions, limits
+from discovery.base.conditions import Condition
+from discovery.cluster.feed.frames import Sample
+from discovery.cluster.feed.server import FeedHub
+from discovery.cluster.raft.protocol.status import CertificateStatus, DiskStatus, RaftStatus
+from discovery.cluster.registry.served import ServedRegistry
+from discovery.cluster.store import Store
 
 BUCKETS_S: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
 _METHODS: Final = frozenset({"GET", "HEAD", "PUT", "POST", "DELETE", "OPTIONS"})

@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable
 from typing import Any, Final, Literal, NamedTuple
 
-from discovery import limits
-from discovery.conditions import Condition
-from discovery.reserved_keys.agents import DUPLICATE_REMEDY, HEARTBEAT_S, TTL_MS
+from discovery.base import limits
+from discovery.base.conditions import Condition
+from discovery.base.reserved_keys.agents import DUPLICATE_REMEDY, HEARTBEAT_S, TTL_MS
 
 SILENCE_S: Final = 2 * HEARTBEAT_S + 1
 """A holder that has been silent this long is gone. Its lease has not expired yet, so its sessions continue."""

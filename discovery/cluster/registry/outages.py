@@ -8,13 +8,13 @@ from typing import Final, Literal
 
 import msgspec
 
-from discovery import limits
-from discovery.model import DRILL_NAMESPACE, OWN_SERVICE, STATUSES, Instance
-from discovery.naming import sites
-from discovery.store import Store
-from discovery.store.tables.catalog import ServiceState
-from discovery.store.tables.instance_index import Names
-from discovery.store.tables.losses import Crashes, Loss
+from discovery.base import limits
+from discovery.base.model import DRILL_NAMESPACE, OWN_SERVICE, STATUSES, Instance
+from discovery.base.naming import sites
+from discovery.cluster.store import Store
+from discovery.cluster.store.tables.catalog import ServiceState
+from discovery.cluster.store.tables.instance_index import Names
+from discovery.cluster.store.tables.losses import Crashes, Loss
 
 State = Literal["down", "degraded", "drained", "ok"]
 STATES: Final[tuple[State, ...]] = ("down", "degraded", "drained", "ok")  # from worst to best

@@ -1,7 +1,7 @@
 """Read the Compose projects from the state, and plan the changes of their hosts. No I/O.
 
-The rules are in :mod:`discovery.traffic.roles`. A plan is a list of commands, each guarded by the revision that it has
-read. Any first part of a plan leaves a safe state, and planning again continues from there.
+The rules are in :mod:`discovery.base.traffic.roles`. A plan is a list of commands, each guarded by the revision that it
+has read. Any first part of a plan leaves a safe state, and planning again continues from there.
 """
 
 from __future__ import annotations
@@ -12,20 +12,20 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from discovery import feature_levels
-from discovery.command import Delete, Put, SetService
-from discovery.errors import Conflict
-from discovery.model import REPLICATED, Service, is_name
-from discovery.naming.environments import namespace_in
-from discovery.registry.agent_directory import AgentDirectory
-from discovery.reserved_keys import project_keys, service_addresses
-from discovery.reserved_keys.agents import stored_flags
-from discovery.store import Store
-from discovery.text import brief
-from discovery.traffic.hosts import Host
-from discovery.traffic.projects import ContainerService
-from discovery.traffic.reach import CONTAINER_ID
-from discovery.traffic.roles import Project, RoleRequest, Roles
+from discovery.base import feature_levels
+from discovery.base.command import Delete, Put, SetService
+from discovery.base.errors import Conflict
+from discovery.base.model import REPLICATED, Service, is_name
+from discovery.base.naming.environments import namespace_in
+from discovery.base.reserved_keys import project_keys, service_addresses
+from discovery.base.reserved_keys.agents import stored_flags
+from discovery.base.text import brief
+from discovery.base.traffic.hosts import Host
+from discovery.base.traffic.projects import ContainerService
+from discovery.base.traffic.reach import CONTAINER_ID
+from discovery.base.traffic.roles import Project, RoleRequest, Roles
+from discovery.cluster.registry.agent_directory import AgentDirectory
+from discovery.cluster.store import Store
 
 Plan = list[Put | Delete | SetService]
 Copies = dict[str, dict[str, ContainerService]]

@@ -7,10 +7,10 @@ from typing import Final
 
 import msgspec
 
-from discovery import feature_levels, limits
-from discovery.conditions import Condition
-from discovery.raft.protocol.status import MemberStatus
-from discovery.raft.protocol.types import RaftStatus
+from discovery.base import feature_levels, limits
+from discovery.base.conditions import Condition
+from discovery.cluster.raft.protocol.status import MemberStatus
+from discovery.cluster.raft.protocol.types import RaftStatus
 
 CACHE_S: Final = 0.05
 

@@ -6,8 +6,8 @@ import logging
 from collections.abc import Mapping
 from typing import Final
 
-from discovery.model import Token
-from discovery.store import Store
+from discovery.base.model import Token
+from discovery.cluster.store import Store
 
 logger: Final = logging.getLogger(__name__)
 

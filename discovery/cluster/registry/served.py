@@ -5,18 +5,18 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Protocol
 
-from discovery import limits
-from discovery.command import Command, Idempotency, TxnDone, Written
-from discovery.conditions import Condition
-from discovery.feed.frames import Sample
-from discovery.feed.server import FeedHub
-from discovery.lease.heartbeats import Beat, HeartbeatResult, Records
-from discovery.lease.leadership import Consensus, Leadership
-from discovery.model import Lease
-from discovery.raft.protocol.status import RaftStatus
-from discovery.registry.readiness import Problem
-from discovery.registry.waiters import ChangeNotifier
-from discovery.store import Store
+from discovery.base import limits
+from discovery.base.command import Command, Idempotency, TxnDone, Written
+from discovery.base.conditions import Condition
+from discovery.base.model import Lease
+from discovery.cluster.feed.frames import Sample
+from discovery.cluster.feed.server import FeedHub
+from discovery.cluster.lease.heartbeats import Beat, HeartbeatResult, Records
+from discovery.cluster.lease.leadership import Consensus, Leadership
+from discovery.cluster.raft.protocol.status import RaftStatus
+from discovery.cluster.registry.readiness import Problem
+from discovery.cluster.registry.waiters import ChangeNotifier
+from discovery.cluster.store import Store
 
 
 class ServedRegistry(Protocol):
@@ -60,7 +60,7 @@ class ServedRegistry(Protocol):
         actor: str = "",
         timeout_s: float = limits.WRITE_TIMEOUT_S,
     ) -> Written | TxnDone:
-        """Apply a command through Raft. Raises the errors in :mod:`discovery.errors`."""
+        """Apply a command through Raft. Raises the errors in :mod:`discovery.base.errors`."""
 
     async def visible(self, result: Written | TxnDone, *, cluster: bool = False) -> tuple[bool, list[str]]:
         """Return whether DNS serves the write, and which nodes did not confirm it."""

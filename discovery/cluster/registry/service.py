@@ -18,8 +18,8 @@ from typing import Final
 
 import msgspec
 
-from discovery import feature_levels, limits
-from discovery.command import (
+from discovery.base import feature_levels, limits
+from discovery.base.command import (
     Command,
     Failure,
     Idempotency,
@@ -31,8 +31,8 @@ from discovery.command import (
     encode,
     format_level,
 )
-from discovery.conditions import Condition
-from discovery.errors import (
+from discovery.base.conditions import Condition
+from discovery.base.errors import (
     DiskFull,
     InvalidInput,
     NotApplied,
@@ -42,27 +42,27 @@ from discovery.errors import (
     TooLarge,
     Unavailable,
 )
-from discovery.feed.frames import Sample
-from discovery.feed.server import FeedHub
-from discovery.lease.carryover import Carryover
-from discovery.lease.checkpoints import Checkpointer
-from discovery.lease.evictions import Evictor
-from discovery.lease.heartbeats import MISSING, Beat, HeartbeatResult, HeartbeatService, Records, summary
-from discovery.lease.leadership import Consensus, Leadership, log_task_failure, require_level
-from discovery.lease.remaining import RemainingTimes
-from discovery.model import Lease, lease_text
-from discovery.raft.protocol.types import RaftStatus, Role
-from discovery.registry import forwarded, readiness, unconfirmed
-from discovery.registry.agent_contacts import AgentContacts
-from discovery.registry.disk_health import DiskHealth
-from discovery.registry.metrics import conditions_of
-from discovery.registry.readiness import REMOVED, Freshness, Problem, problems
-from discovery.registry.traefik_board import TraefikBoard
-from discovery.registry.waiters import ChangeNotifier
-from discovery.reserved_keys.core_keys import NODES
-from discovery.store import Outcome, Store
-from discovery.store.failure_text import to_exception
-from discovery.system.tasks import BackgroundTasks
+from discovery.base.model import Lease, lease_text
+from discovery.base.reserved_keys.core_keys import NODES
+from discovery.base.system.tasks import BackgroundTasks
+from discovery.cluster.feed.frames import Sample
+from discovery.cluster.feed.server import FeedHub
+from discovery.cluster.lease.carryover import Carryover
+from discovery.cluster.lease.checkpoints import Checkpointer
+from discovery.cluster.lease.evictions import Evictor
+from discovery.cluster.lease.heartbeats import MISSING, Beat, HeartbeatResult, HeartbeatService, Records, summary
+from discovery.cluster.lease.leadership import Consensus, Leadership, log_task_failure, require_level
+from discovery.cluster.lease.remaining import RemainingTimes
+from discovery.cluster.raft.protocol.types import RaftStatus, Role
+from discovery.cluster.registry import forwarded, readiness, unconfirmed
+from discovery.cluster.registry.agent_contacts import AgentContacts
+from discovery.cluster.registry.disk_health import DiskHealth
+from discovery.cluster.registry.metrics import conditions_of
+from discovery.cluster.registry.readiness import REMOVED, Freshness, Problem, problems
+from discovery.cluster.registry.traefik_board import TraefikBoard
+from discovery.cluster.registry.waiters import ChangeNotifier
+from discovery.cluster.store import Outcome, Store
+from discovery.cluster.store.failure_text import to_exception
 
 logger: Final = logging.getLogger(__name__)
 
@@ -99,7 +99,7 @@ class Registry:
         waiting: notifies waiters and listeners of state changes.
         samples: sources of additional metrics from other components of this node.
         fleet_samples: sources of metrics about other hosts. Only a scrape reads them, because they grow with the fleet.
-        conditions: sources of this host's conditions; see :mod:`discovery.conditions`.
+        conditions: sources of this host's conditions; see :mod:`discovery.base.conditions`.
         before_founding: awaited before bootstrapping an empty history; raises RegistryError to postpone that.
         bootstrap_status: why the cluster has no history yet, if known.
         startup_problem: what keeps the node from being ready once nothing else does.

@@ -12,8 +12,8 @@ from collections.abc import Callable, Hashable
 from itertools import islice
 from typing import Final, Self
 
-from discovery.errors import Compacted
-from discovery.store import Store
+from discovery.base.errors import Compacted
+from discovery.cluster.store import Store
 
 
 class SizedCache[K: Hashable, V]:

@@ -6,12 +6,12 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from typing import Final
 
-from discovery.access import token_lifecycle
-from discovery.errors import Forbidden
-from discovery.feed.frames import Sample
-from discovery.model import Token
-from discovery.security import tokens
-from discovery.store import Store
+from discovery.base.access import token_lifecycle
+from discovery.base.credentials import tokens
+from discovery.base.errors import Forbidden
+from discovery.base.model import Token
+from discovery.cluster.feed.frames import Sample
+from discovery.cluster.store import Store
 
 IN_USE_MS: Final = 15 * 60_000
 """An old secret counts as in use for this long after a request."""
@@ -32,7 +32,7 @@ def token_of_voucher(store: Store, voucher: str) -> Token:
 
 
 class TokenIndex:
-    """The secrets of all tokens, in the form of :func:`discovery.access.token_lifecycle.secrets_of`.
+    """The secrets of all tokens, in the form of :func:`discovery.base.access.token_lifecycle.secrets_of`.
 
     Args:
         table: returns the stored tokens. Every change replaces the mapping.

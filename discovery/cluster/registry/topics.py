@@ -10,11 +10,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
-from discovery.model import Change
-from discovery.naming import sites
-from discovery.reserved_keys import service_addresses
-from discovery.reserved_keys.sync_keys import stale_site
-from discovery.store import Store
+from discovery.base.model import Change
+from discovery.base.naming import sites
+from discovery.base.reserved_keys import service_addresses
+from discovery.base.reserved_keys.sync_keys import stale_site
+from discovery.cluster.store import Store
 
 Topic = tuple[str, ...]
 """A kind followed by the names that identify the topic."""

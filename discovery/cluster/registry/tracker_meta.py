@@ -8,13 +8,13 @@ from __future__ import annotations
 
 from typing import Final
 
-from discovery.access.acl import Access
-from discovery.errors import FieldError, Forbidden
-from discovery.model import CONTAINER_HOST, Instance, InstanceRecord
-from discovery.naming import sites
-from discovery.reserved_keys.agents import PERMISSION_TARGET
-from discovery.traffic import reach
-from discovery.traffic.reach import CONTAINER_ID
+from discovery.base.access.acl import Access
+from discovery.base.errors import FieldError, Forbidden
+from discovery.base.model import CONTAINER_HOST, Instance, InstanceRecord
+from discovery.base.naming import sites
+from discovery.base.reserved_keys.agents import PERMISSION_TARGET
+from discovery.base.traffic import reach
+from discovery.base.traffic.reach import CONTAINER_ID
 
 _KEYS: Final = frozenset({reach.CLUSTER_ADDRESS, reach.CLUSTER_PORTS})
 _RULE: Final = "may be set only by the container tracker of the instance's host"

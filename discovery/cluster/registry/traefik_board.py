@@ -9,9 +9,9 @@ from typing import Final, Protocol
 
 import msgspec
 
-from discovery.lease.leadership import Consensus
-from discovery.store import Store
-from discovery.traffic.traefik import REPEAT_S, Offer
+from discovery.base.traffic.traefik import REPEAT_S, Offer
+from discovery.cluster.lease.leadership import Consensus
+from discovery.cluster.store import Store
 
 # The RPC kind is sent between nodes of different versions and must not change.
 KIND: Final = "traefik-labels"

@@ -15,12 +15,12 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from typing import Protocol
 
-from discovery import limits
-from discovery.model import ChangeSet, KeyRecord
-from discovery.registry.topics import Topic, TopicIndex, index_of
-from discovery.store import Store
-from discovery.store.tables.keyspace import key_scope
-from discovery.store.tables.ledger import KEYS
+from discovery.base import limits
+from discovery.base.model import ChangeSet, KeyRecord
+from discovery.cluster.registry.topics import Topic, TopicIndex, index_of
+from discovery.cluster.store import Store
+from discovery.cluster.store.tables.keyspace import key_scope
+from discovery.cluster.store.tables.ledger import KEYS
 
 
 class ChangeListener(Protocol):

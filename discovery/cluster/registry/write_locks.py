@@ -10,8 +10,8 @@ from collections import deque
 from collections.abc import Iterable
 from typing import Final, Self
 
-from discovery import limits
-from discovery.errors import Unavailable
+from discovery.base import limits
+from discovery.base.errors import Unavailable
 
 Name = tuple[str, ...]
 _Lock = tuple[object, Name]

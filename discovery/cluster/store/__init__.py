@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from discovery.store.snapshot.writer import Snapshot
-from discovery.store.store import Outcome, Store, Totals
+from discovery.cluster.store.snapshot.writer import Snapshot
+from discovery.cluster.store.store import Outcome, Store, Totals
 
 __all__ = ["Outcome", "Snapshot", "Store", "Totals"]

@@ -10,8 +10,18 @@ from typing import Any, Final
 
 from msgspec.structs import asdict, astuple, replace
 
-from discovery import feature_levels, service_settings
-from discovery.model import Check, Checks, Declared, Instance, InstanceRecord, Policy, Service, ServiceRecord, Token
+from discovery.base import feature_levels, service_settings
+from discovery.base.model import (
+    Check,
+    Checks,
+    Declared,
+    Instance,
+    InstanceRecord,
+    Policy,
+    Service,
+    ServiceRecord,
+    Token,
+)
 
 # The number of fields that earlier feature levels know.
 _BASIC_CHECK_FIELDS: Final = Check.__struct_fields__.index("method")

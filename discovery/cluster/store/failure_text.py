@@ -1,8 +1,8 @@
 """Conversion of the state machine's failures into exceptions, with their text worded for users. No I/O.
 
-The text of a :class:`discovery.command.Failure` is replicated state, because the idempotency table stores it. Changing
-it in ``apply`` would make nodes of different versions diverge. Unclear texts are therefore rewritten here, after they
-have left the state machine. The list is closed: give a new failure its final text in ``apply``.
+The text of a :class:`discovery.base.command.Failure` is replicated state, because the idempotency table stores it.
+Changing it in ``apply`` would make nodes of different versions diverge. Unclear texts are therefore rewritten here,
+after they have left the state machine. The list is closed: give a new failure its final text in ``apply``.
 """
 
 from __future__ import annotations
@@ -10,9 +10,9 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from discovery.access import acl
-from discovery.command import Failure
-from discovery.errors import FieldError, Overloaded, RegistryError, from_code
+from discovery.base.access import acl
+from discovery.base.command import Failure
+from discovery.base.errors import FieldError, Overloaded, RegistryError, from_code
 
 SNAPSHOT_REMEDY: Final = "use an intact copy from another node or a backup (docs/recovery.md)"
 

@@ -13,13 +13,13 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery.model import Change, InstanceRecord, KeyRecord
-from discovery.store.tables.catalog import Catalog
-from discovery.store.tables.changelog import ChangeLog
-from discovery.store.tables.instance_index import InstanceIndex
-from discovery.store.tables.leases import LeaseRecord
-from discovery.store.tables.state import Tables
-from discovery.traffic.marks import host_of
+from discovery.base.model import Change, InstanceRecord, KeyRecord
+from discovery.base.traffic.marks import host_of
+from discovery.cluster.store.tables.catalog import Catalog
+from discovery.cluster.store.tables.changelog import ChangeLog
+from discovery.cluster.store.tables.instance_index import InstanceIndex
+from discovery.cluster.store.tables.leases import LeaseRecord
+from discovery.cluster.store.tables.state import Tables
 
 VIEW_REASON: Final = "view"
 """The reason that a watch gives for a change that is not replicated."""

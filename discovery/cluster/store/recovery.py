@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from discovery.store.apply import restore
-from discovery.store.snapshot import reader
-from discovery.store.snapshot.backup import restored_serial
-from discovery.store.store import Store
-from discovery.store.tables import lineage
-from discovery.store.tables.changelog import ChangeLog, EventLog
-from discovery.store.tables.mark_log import MarkLog
+from discovery.cluster.store.apply import restore
+from discovery.cluster.store.snapshot import reader
+from discovery.cluster.store.snapshot.backup import restored_serial
+from discovery.cluster.store.store import Store
+from discovery.cluster.store.tables import lineage
+from discovery.cluster.store.tables.changelog import ChangeLog, EventLog
+from discovery.cluster.store.tables.mark_log import MarkLog
 
 
 def with_new_history(store: Store, history: str, now_ms: int) -> Store:

@@ -14,11 +14,11 @@ from typing import Final
 
 import msgspec
 
-from discovery.errors import CorruptData
-from discovery.model import Change, ChangeSet, Event, Instance, InstanceRecord, KeyRecord, ServiceRecord
-from discovery.store.snapshot.writer import ChangeRow
-from discovery.store.tables.state import Tables
-from discovery.traffic import marks
+from discovery.base.errors import CorruptData
+from discovery.base.model import Change, ChangeSet, Event, Instance, InstanceRecord, KeyRecord, ServiceRecord
+from discovery.base.traffic import marks
+from discovery.cluster.store.snapshot.writer import ChangeRow
+from discovery.cluster.store.tables.state import Tables
 
 TTL_UNKNOWN: Final = 0
 _REVISION: Final = attrgetter("revision")
@@ -71,7 +71,7 @@ def side_data(tables: Tables, change_sets: Sequence[ChangeSet]) -> SideData:
 
 
 def change_sets(rows: Iterable[ChangeRow]) -> Iterator[ChangeSet]:
-    """Rebuild the change sets from the output of :func:`discovery.store.snapshot.writer.change_rows`."""
+    """Rebuild the change sets from the output of :func:`discovery.cluster.store.snapshot.writer.change_rows`."""
     for (revision, serial, time_ms), revision_rows in groupby(rows, key=lambda row: row[:3]):
         changes = tuple(Change(*row[3:8], row[8] or row[9] or row[10], row[11]) for row in revision_rows)
         yield ChangeSet(revision, serial, time_ms, changes)

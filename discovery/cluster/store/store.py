@@ -18,14 +18,25 @@ from typing import Any, Final
 
 import msgspec
 
-from discovery import command as commands
-from discovery import feature_levels, limits
-from discovery.command import Command, Failure, Idempotency, LeaseEffect, Meta, Result
-from discovery.model import Change, ChangeSet, Event, Instance, InstanceRecord, KeyRecord, Lease, ServiceRecord, Token
-from discovery.naming.sites import is_mirror
-from discovery.naming.zones import AliasIndex
-from discovery.store import replica
-from discovery.store.apply import (
+from discovery.base import command as commands
+from discovery.base import feature_levels, limits
+from discovery.base.command import Command, Failure, Idempotency, LeaseEffect, Meta, Result
+from discovery.base.model import (
+    Change,
+    ChangeSet,
+    Event,
+    Instance,
+    InstanceRecord,
+    KeyRecord,
+    Lease,
+    ServiceRecord,
+    Token,
+)
+from discovery.base.naming.sites import is_mirror
+from discovery.base.naming.zones import AliasIndex
+from discovery.base.traffic.holds import DRAINS, Absence, Intent
+from discovery.cluster.store import replica
+from discovery.cluster.store.apply import (
     audit,
     catalog,
     check_results,
@@ -39,23 +50,22 @@ from discovery.store.apply import (
     restore,
     tokens,
 )
-from discovery.store.apply import batch as batches
-from discovery.store.apply.context import ApplyContext
-from discovery.store.layered import add_layer, layered
-from discovery.store.snapshot import reader
-from discovery.store.snapshot.writer import Snapshot
-from discovery.store.tables.agent_records import lease_agent
-from discovery.store.tables.audit import AuditTrail
-from discovery.store.tables.brakes import policy_of
-from discovery.store.tables.catalog import ServiceState
-from discovery.store.tables.departures import Cause
-from discovery.store.tables.drains import Drain
-from discovery.store.tables.idempotency import is_essential, is_read_only
-from discovery.store.tables.instance_index import Names
-from discovery.store.tables.leases import LeaseRecord
-from discovery.store.tables.losses import Crashes, Loss
-from discovery.store.tables.state import Tables
-from discovery.traffic.holds import DRAINS, Absence, Intent
+from discovery.cluster.store.apply import batch as batches
+from discovery.cluster.store.apply.context import ApplyContext
+from discovery.cluster.store.layered import add_layer, layered
+from discovery.cluster.store.snapshot import reader
+from discovery.cluster.store.snapshot.writer import Snapshot
+from discovery.cluster.store.tables.agent_records import lease_agent
+from discovery.cluster.store.tables.audit import AuditTrail
+from discovery.cluster.store.tables.brakes import policy_of
+from discovery.cluster.store.tables.catalog import ServiceState
+from discovery.cluster.store.tables.departures import Cause
+from discovery.cluster.store.tables.drains import Drain
+from discovery.cluster.store.tables.idempotency import is_essential, is_read_only
+from discovery.cluster.store.tables.instance_index import Names
+from discovery.cluster.store.tables.leases import LeaseRecord
+from discovery.cluster.store.tables.losses import Crashes, Loss
+from discovery.cluster.store.tables.state import Tables
 
 
 def _note(ctx: ApplyContext, note: commands.Note) -> Result:

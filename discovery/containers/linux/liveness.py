@@ -11,7 +11,7 @@ import errno
 import os
 from contextlib import suppress
 
-from discovery.system import syscalls
+from discovery.base.system import syscalls
 
 NamespaceId = tuple[int, int]  # st_dev and st_ino of a namespace
 _RESOURCE_ERRORS = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)  # these do not imply that the process is gone

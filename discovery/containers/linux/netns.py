@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from ipaddress import ip_address
 from typing import Final
 
-from discovery.system import netlink, syscalls
+from discovery.base.system import netlink, syscalls
 
 _CLONE_NEWNET: Final = 0x40000000  # linux/sched.h
 

@@ -23,7 +23,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import Final
 
-from discovery.system import syscalls
+from discovery.base.system import syscalls
 
 _GET_INFO: Final = 0xC040FF0B  # _IOWR(0xFF, 11, struct pidfd_info), limited to the first 64 bytes
 _INFO: Final = struct.Struct("<QQ11Ii")  # mask, cgroup id, eleven process and user ids, exit code

@@ -14,14 +14,14 @@ import ipaddress
 
 import msgspec
 
-from discovery import limits
+from discovery.base import limits
+from discovery.base.errors import FieldError
+from discovery.base.model import Port, is_host_name
+from discovery.base.traffic.networks import subnet_name
+from discovery.base.validation import address_rules
 from discovery.containers.model import compose
 from discovery.containers.model.container import Binding, Container, Network
 from discovery.containers.model.labels import HOST, PREFIX, PUBLISHED, ServiceSpec
-from discovery.errors import FieldError
-from discovery.model import Port, is_host_name
-from discovery.traffic.networks import subnet_name
-from discovery.validation import address_rules
 
 _WILDCARD_ADDRESSES = ("", "0.0.0.0", "::")  # noqa: S104 -- compared against, not bound
 _DEFAULT_MODES = ("default", "bridge", "")

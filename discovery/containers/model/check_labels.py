@@ -11,11 +11,11 @@ from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
+from discovery.base.errors import FieldError
+from discovery.base.model import Check, CheckType, Port
+from discovery.base.syntax import inputs
+from discovery.base.validation import health_rules
 from discovery.containers.model.environment import CHECK_TYPES
-from discovery.errors import FieldError
-from discovery.model import Check, CheckType, Port
-from discovery.syntax import inputs
-from discovery.validation import health_rules
 
 PREFIX: Final = "discovery.check."
 PROBES: Final = {PREFIX + kind: kind for kind in CHECK_TYPES}

@@ -7,9 +7,9 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-from discovery.model import OWN_SERVICE, is_name
-from discovery.naming import environments
-from discovery.syntax import inputs
+from discovery.base.model import OWN_SERVICE, is_name
+from discovery.base.naming import environments
+from discovery.base.syntax import inputs
 
 PROJECT: Final = "com.docker.compose.project"
 STACK: Final = "com.docker.stack.namespace"

@@ -16,9 +16,9 @@ from typing import Any, Final, cast
 
 import msgspec
 
+from discovery.base.model import Port, Protocol
+from discovery.base.syntax import inputs
 from discovery.containers.model import compose, environment
-from discovery.model import Port, Protocol
-from discovery.syntax import inputs
 
 SHORT_ID_CHARS: Final = 12
 SIGNAL_DIGITS_MAX: Final = 3  # a label named "signal" also appears in event attributes and can have any length

@@ -13,15 +13,15 @@ from typing import cast
 
 import msgspec
 
-from discovery import limits
+from discovery.base import limits
+from discovery.base.errors import FieldError
+from discovery.base.model import CONTAINER_HOST, CONTAINER_NAME, Check, Status, is_label
+from discovery.base.traffic import projects, reach, traefik
+from discovery.base.traffic.reach import CONTAINER_ID
 from discovery.containers.model import address, compose
 from discovery.containers.model.container import Container
 from discovery.containers.model.labels import ServiceSpec
 from discovery.containers.model.selection import Sources, select_services
-from discovery.errors import FieldError
-from discovery.model import CONTAINER_HOST, CONTAINER_NAME, Check, Status, is_label
-from discovery.traffic import projects, reach, traefik
-from discovery.traffic.reach import CONTAINER_ID
 
 Key = tuple[str, str, str]
 """Namespace, service and id of an instance."""
@@ -199,7 +199,7 @@ def _with_offer(claim: Claim, container: Container, labels: dict[str, str]) -> C
 
 
 def _route_meta(container: Container, spec: ServiceSpec, options: address.Options) -> list[tuple[str, str]]:
-    """Return the metadata from which :mod:`discovery.traffic.reach` chooses an address for other hosts."""
+    """Return the metadata from which :mod:`discovery.base.traffic.reach` chooses an address for other hosts."""
     pairs = [
         (reach.PUBLISHED, address.published_address(container, spec, options)),
         (reach.HOST_ADDRESS, options.host_address),

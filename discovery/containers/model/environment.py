@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from discovery.model import CheckType
+from discovery.base.model import CheckType
 
 VARIABLE: Final = re.compile(r"SERVICE_(?:([0-9]{1,5})_)?([A-Za-z0-9_.-]{1,128})")
 """The name of a Registrator variable or label. The groups are the port, if any, and the setting."""

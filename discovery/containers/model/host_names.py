@@ -8,11 +8,11 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from discovery import limits
-from discovery.conditions import Condition
-from discovery.text import brief
-from discovery.traffic.container_names import UNKNOWN_PROJECT
-from discovery.traffic.projects import CallerGroup, ContainerService
+from discovery.base import limits
+from discovery.base.conditions import Condition
+from discovery.base.text import brief
+from discovery.base.traffic.container_names import UNKNOWN_PROJECT
+from discovery.base.traffic.projects import CallerGroup, ContainerService
 
 PROJECTS_FILE: Final = "projects.json"  # in the data directory
 NAMES_FILE: Final = "project-names.json"

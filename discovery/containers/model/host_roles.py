@@ -1,4 +1,4 @@
-"""Apply the cluster's roles (:mod:`discovery.traffic.roles`) to the containers of one host. No I/O."""
+"""Apply the cluster's roles (:mod:`discovery.base.traffic.roles`) to the containers of one host. No I/O."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from collections.abc import Iterable, Iterator, Mapping
 import msgspec
 from msgspec.structs import replace
 
+from discovery.base.naming.environments import namespace_in
+from discovery.base.traffic.projects import ContainerService
+from discovery.base.traffic.roles import Role, RoleRequest, Roles
 from discovery.containers.model import compose
-from discovery.naming.environments import namespace_in
-from discovery.traffic.projects import ContainerService
-from discovery.traffic.roles import Role, RoleRequest, Roles
 
 
 class HostRoles(msgspec.Struct, frozen=True):

@@ -2,7 +2,7 @@
 
 docs/reference/containers.md lists them. :mod:`.services` splits the labels of a container with several services.
 
-Values are validated with :mod:`discovery.validation`, so the registry accepts whatever passes here. An unknown
+Values are validated with :mod:`discovery.base.validation`, so the registry accepts whatever passes here. An unknown
 label with the ``discovery.`` prefix is an error, like an unknown field in the API.
 """
 
@@ -13,12 +13,12 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, cast
 
+from discovery.base.errors import FieldError
+from discovery.base.model import Check, Instance, Port, Protocol, is_name
+from discovery.base.syntax import inputs
+from discovery.base.traffic.projects import EVERY
+from discovery.base.validation import address_rules, field_errors, instance_rules, number_rules
 from discovery.containers.model import check_labels
-from discovery.errors import FieldError
-from discovery.model import Check, Instance, Port, Protocol, is_name
-from discovery.syntax import inputs
-from discovery.traffic.projects import EVERY
-from discovery.validation import address_rules, field_errors, instance_rules, number_rules
 
 PREFIX: Final = "discovery."
 SERVICE: Final = f"{PREFIX}service"

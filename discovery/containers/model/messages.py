@@ -9,14 +9,14 @@ from typing import Final
 
 import msgspec
 
-from discovery.conditions import Condition
+from discovery.base.conditions import Condition
+from discovery.base.model import PortFinding
+from discovery.base.reserved_keys.overlay_blocks import OverlayHost, OverlayHosts
+from discovery.base.traffic.calls import HostCalls
+from discovery.base.traffic.roles import Roles
 from discovery.containers.model.host_names import HostNames
 from discovery.containers.model.overlay_files import Report, Services
 from discovery.containers.model.settings import TrackerSettings
-from discovery.model import PortFinding
-from discovery.reserved_keys.overlay_blocks import OverlayHost, OverlayHosts
-from discovery.traffic.calls import HostCalls
-from discovery.traffic.roles import Roles
 
 DOUBTS_MAX: Final = 128
 

@@ -10,12 +10,12 @@ from typing import Final
 
 import msgspec
 
-from discovery import limits
-from discovery.conditions import Condition
-from discovery.reserved_keys.overlay_blocks import OverlayHost, OverlayHosts
-from discovery.traffic.container_meta import Unmapped
-from discovery.traffic.projects import GroupAddress, PrivateContainer
-from discovery.traffic.roles import Role
+from discovery.base import limits
+from discovery.base.conditions import Condition
+from discovery.base.reserved_keys.overlay_blocks import OverlayHost, OverlayHosts
+from discovery.base.traffic.container_meta import Unmapped
+from discovery.base.traffic.projects import GroupAddress, PrivateContainer
+from discovery.base.traffic.roles import Role
 
 DIRECTORY: Final = "overlay"  # in the data directory
 MEMBERSHIP: Final = "membership.json"

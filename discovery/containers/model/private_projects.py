@@ -8,16 +8,16 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery import limits
+from discovery.base import limits
+from discovery.base.naming import environments
+from discovery.base.traffic.container_names import NO_PROJECT, UNKNOWN_PROJECT
+from discovery.base.traffic.hosts import FROM_HOST
+from discovery.base.traffic.projects import CallerGroup, ContainerService
 from discovery.containers.model import compose
 from discovery.containers.model.container import Container, EngineNetwork, Inspected, Network
 from discovery.containers.model.desired import Options, default_hostname
 from discovery.containers.model.project_names import is_on_network_with_names
 from discovery.containers.model.selection import select_services
-from discovery.naming import environments
-from discovery.traffic.container_names import NO_PROJECT, UNKNOWN_PROJECT
-from discovery.traffic.hosts import FROM_HOST
-from discovery.traffic.projects import CallerGroup, ContainerService
 
 DEFAULT_NETWORK: Final = "bridge"
 """The name under which both engines list their default network. Its containers are rarely in a project."""

@@ -10,12 +10,12 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 
+from discovery.base.model import is_label
+from discovery.base.naming import environments
+from discovery.base.traffic.hosts import FROM_HOST
 from discovery.containers.model.container import Container, Network
 from discovery.containers.model.desired import Options
 from discovery.containers.model.selection import select_services
-from discovery.model import is_label
-from discovery.naming import environments
-from discovery.traffic.hosts import FROM_HOST
 
 _WITHOUT_NAMES: Final = frozenset({"bridge", "podman", "host", "none", "pasta", "slirp4netns"})
 

@@ -14,7 +14,12 @@ from collections.abc import Mapping
 from typing import Final, NamedTuple
 from urllib.parse import quote
 
-from discovery import limits
+from discovery.base import limits
+from discovery.base.errors import FieldError
+from discovery.base.model import Check, CheckType, Port, is_name
+from discovery.base.reserved_keys import catalog_names
+from discovery.base.syntax import inputs
+from discovery.base.validation import address_rules, instance_rules
 from discovery.containers.model import compose
 from discovery.containers.model.container import Container
 from discovery.containers.model.environment import CHECK_PREFIX, CHECK_TYPES, FIELDS, VARIABLE
@@ -27,11 +32,6 @@ from discovery.containers.model.labels import (
     ServiceSpec,
 )
 from discovery.containers.model.services import Declared, parse_services
-from discovery.errors import FieldError
-from discovery.model import Check, CheckType, Port, is_name
-from discovery.reserved_keys import consul_names
-from discovery.syntax import inputs
-from discovery.validation import address_rules, instance_rules
 
 _UNESCAPED_COMMA: Final = re.compile(r"(?<!\\),")
 _IMAGE_ID: Final = re.compile(r"(sha256:)?[0-9a-f]{12,64}|")
@@ -128,15 +128,15 @@ def _spec(
         rule = f"must be at most {limits.INSTANCE_NODE_CHARS_MAX} characters"
         raise InvalidLabels((FieldError(settings["name"].variable, rule),))
     protocol = () if port.protocol == "tcp" else (port.protocol,)
-    id = consul_names.plain_id(values.get("id") or ":".join((container.short_id, str(port.port), *protocol)))
+    id = catalog_names.plain_id(values.get("id") or ":".join((container.short_id, str(port.port), *protocol)))
     tags = (*(tag.replace("\\,", ",") for tag in _UNESCAPED_COMMA.split(values.get("tags", "")) if tag), *protocol)
     if errors := instance_rules.stored_tags(tags):
         raise InvalidLabels((FieldError(settings["tags"].variable, errors[0].rule),))
-    service = name.lower() if is_name(name.lower()) else consul_names.label(name)
+    service = name.lower() if is_name(name.lower()) else catalog_names.label(name)
     derived = {SERVICE: service, f"{PREFIX}id": id}
     [spec] = parse_services({**derived, **labels}, namespace)
     meta = {key: value for key, value in values.items() if key not in FIELDS} | dict(spec.meta)
-    meta |= {} if service == name.lower() else {consul_names.SPELLING_META: name}
+    meta |= {} if service == name.lower() else {catalog_names.SPELLING_META: name}
     if len(meta) > _META_PAIRS_MAX:
         raise InvalidLabels((FieldError("SERVICE_*", f"must be at most {_META_PAIRS_MAX} metadata entries"),))
     ports = tuple(

@@ -10,13 +10,13 @@ import re
 from collections.abc import Iterable, Iterator, Set
 from typing import Final, Literal
 
-from discovery.conditions import Condition
+from discovery.base.conditions import Condition
+from discovery.base.naming.private_names import SHORT_NAMES_DOMAIN
+from discovery.base.syntax import resolv_conf
+from discovery.base.traffic.reach import is_within
 from discovery.containers.model.container import Container, EngineNetwork, Inspected
 from discovery.containers.model.project_names import is_on_network_with_names
 from discovery.containers.model.releases import Feature, Release
-from discovery.naming.private_names import SHORT_NAMES_DOMAIN
-from discovery.syntax import resolv_conf
-from discovery.traffic.reach import is_within
 
 Flaw = Literal["servers", "search", "connected", "port", "network"]
 CONDITION: Final = "container_dns"

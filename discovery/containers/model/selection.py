@@ -14,18 +14,18 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from discovery import limits
+from discovery.base import limits
+from discovery.base.errors import FieldError
+from discovery.base.model import Port
+from discovery.base.naming import environments
+from discovery.base.syntax import inputs
 from discovery.containers.model import compose, registrator
 from discovery.containers.model.container import Container
 from discovery.containers.model.labels import PREFIX, PUBLISHED, SERVICE, InvalidLabels, ServiceSpec
 from discovery.containers.model.services import Declared, has_discovery_labels, names_a_service, parse_services
-from discovery.errors import FieldError
-from discovery.model import Port
-from discovery.naming import environments
-from discovery.syntax import inputs
 
 if TYPE_CHECKING:
-    from discovery.config.schema import Containers
+    from discovery.base.config.schema import Containers
     from discovery.containers.model.settings import TrackerSettings
 
 ENABLE: Final = f"{PREFIX}enable"

@@ -15,6 +15,7 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 
+from discovery.base.errors import FieldError
 from discovery.containers.model import check_labels
 from discovery.containers.model.labels import (
     DEFAULT_NAMESPACE,
@@ -24,7 +25,6 @@ from discovery.containers.model.labels import (
     ServiceSpec,
     parse_service,
 )
-from discovery.errors import FieldError
 
 _NUMBERED_SERVICE: Final = re.compile(r"discovery\.service\.([1-9][0-9]?)")
 _NUMBERED_SETTING: Final = re.compile(r"discovery\.([1-9][0-9]?)\.(.+)")

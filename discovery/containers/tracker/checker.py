@@ -17,15 +17,15 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery.checks.allowlist import Allowlist, Privileges
-from discovery.checks.probes import Prober
+from discovery.base.model import Check, is_host_name
+from discovery.base.retry.backoff import retry_delay_s
+from discovery.base.system import resources
+from discovery.cluster.catalog.checks.allowlist import Allowlist, Privileges
 from discovery.containers.model.desired import Claim, Key
 from discovery.containers.tracker.plan import Cause, ClaimSink
 from discovery.containers.tracker.tasks import TrackerTasks
 from discovery.containers.tracker.telemetry import Telemetry
-from discovery.model import Check, is_host_name
-from discovery.retry.backoff import retry_delay_s
-from discovery.system import resources
+from discovery.host.checks.probes import Prober
 
 _STARTING_DELAY_S_MAX: Final = 30.0
 

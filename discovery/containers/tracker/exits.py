@@ -13,6 +13,7 @@ import signal
 from functools import partial
 from typing import Final
 
+from discovery.base.traffic.removals import CLEAN_EXIT_CODES, STOP_REQUESTED
 from discovery.containers.linux import pidfd
 from discovery.containers.model.container import Container
 from discovery.containers.tracker.engine import EngineUnavailable, Event
@@ -20,7 +21,6 @@ from discovery.containers.tracker.inventory import Inventory, Reader
 from discovery.containers.tracker.plan import DIED, Cause, ClaimSink
 from discovery.containers.tracker.reconciler import CRASHES_MAX
 from discovery.containers.tracker.tasks import TrackerTasks
-from discovery.traffic.removals import CLEAN_EXIT_CODES, STOP_REQUESTED
 
 DRAIN_S_MIN: Final = 60.0  # how long a container drains after a stop signal if it keeps running
 EXIT_CODE_TIMEOUT_S: Final = 0.03  # the kernel may not report the exit code until the parent reaps the process

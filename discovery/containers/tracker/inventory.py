@@ -18,14 +18,14 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from discovery.base.retry.backoff import retry_delay_s
+from discovery.base.system.tasks import wait_for_event
 from discovery.containers.model import selection
 from discovery.containers.model.container import Container, EngineNetwork
 from discovery.containers.tracker.engine import Engine, EngineUnavailable, Event, Summary
 from discovery.containers.tracker.reconciler import backoff_s
 from discovery.containers.tracker.tasks import TrackerTasks
 from discovery.containers.tracker.telemetry import Telemetry
-from discovery.retry.backoff import retry_delay_s
-from discovery.system.tasks import wait_for_event
 
 logger: Final = logging.getLogger(__name__)
 

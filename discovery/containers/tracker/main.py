@@ -19,7 +19,11 @@ from typing import Final, Protocol
 
 from aiohttp import web
 
-from discovery import conditions
+from discovery.base import conditions
+from discovery.base.system import listener, process, resources
+from discovery.base.system.tasks import wait_for_event
+from discovery.base.traffic import container_meta
+from discovery.base.traffic.hosts import OVERLAY_INTERFACE
 from discovery.client.async_http import AsyncClient
 from discovery.containers.link import short_path
 from discovery.containers.model import address, desired, resolvers
@@ -40,10 +44,6 @@ from discovery.containers.tracker.tasks import TrackerTasks
 from discovery.containers.tracker.telemetry import Telemetry
 from discovery.containers.tracker.traefik_reporter import TraefikReporter
 from discovery.containers.tracker.watcher import EngineWatcher
-from discovery.system import listener, process, resources
-from discovery.system.tasks import wait_for_event
-from discovery.traffic import container_meta
-from discovery.traffic.hosts import OVERLAY_INTERFACE
 
 logger: Final = logging.getLogger(__name__)
 

@@ -15,9 +15,9 @@ from typing import Any, Final, Literal, Protocol
 
 import msgspec
 
+from discovery.base.model import Status
+from discovery.base.traffic import reach
 from discovery.containers.model.desired import MOVED, Claim, Key
-from discovery.model import Status
-from discovery.traffic import reach
 
 DIED: Final = "container_died"
 _ADDRESS_META: Final = (reach.PUBLISHED, reach.CLUSTER_ADDRESS)

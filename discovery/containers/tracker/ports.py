@@ -1,7 +1,8 @@
 """Find out at which ports the containers accept connections, and which containers seem dead or hung.
 
 The daemon makes the instances of such containers suspect. The evidence is that of a process: ports that have closed
-(:mod:`discovery.agent.closed_ports`) or stopped accepting (:mod:`discovery.checks.accept_queues`), or a failed probe.
+(:mod:`discovery.host.agent.closed_ports`) or stopped accepting (:mod:`discovery.host.checks.accept_queues`), or a
+failed probe.
 
 Listing a container's listeners takes milliseconds. That is done only if its number of sockets or connections has
 changed, as it does with each call to a stalled port, or if connections waited in the previous round.
@@ -20,12 +21,12 @@ from typing import Final
 
 import msgspec
 
-from discovery.checks.accept_queues import AcceptQueues
-from discovery.conditions import Condition
+from discovery.base.conditions import Condition
+from discovery.base.model import PortFinding
+from discovery.base.system import proc_sockets
 from discovery.containers.model.desired import Claim, Key
 from discovery.containers.model.messages import DOUBTS_MAX, Doubts
-from discovery.model import PortFinding
-from discovery.system import proc_sockets
+from discovery.host.checks.accept_queues import AcceptQueues
 
 POLL_S: Final = 0.5
 SEARCH_SHARE_MAX: Final = 0.05

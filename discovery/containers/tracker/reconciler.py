@@ -21,7 +21,10 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from discovery import limits
+from discovery.base import limits
+from discovery.base.retry.backoff import retry_delay_s
+from discovery.base.system.tasks import wait_for_event
+from discovery.base.traffic import reach, removals
 from discovery.client import bulk
 from discovery.client.async_http import AsyncClient, Queued, Response, Unreachable
 from discovery.client.protocol import instance_path, path
@@ -31,9 +34,6 @@ from discovery.containers.tracker.plan import DIED, NO_CAUSE, Action, Cause, Pla
 from discovery.containers.tracker.registrar import REGISTRY_ERRORS, Registrar
 from discovery.containers.tracker.tasks import TrackerTasks
 from discovery.containers.tracker.telemetry import ID_TAKEN, REJECTED_BY_REGISTRY, Telemetry
-from discovery.retry.backoff import retry_delay_s
-from discovery.system.tasks import wait_for_event
-from discovery.traffic import reach, removals
 
 logger: Final = logging.getLogger(__name__)
 

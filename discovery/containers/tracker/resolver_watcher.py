@@ -5,14 +5,14 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Collection, Iterable, Iterator, Sequence
 
-from discovery.config.addresses import WILDCARDS, is_loopback, listen_address
-from discovery.config.upstreams import DNS_PORT
+from discovery.base.config.addresses import WILDCARDS, is_loopback, listen_address
+from discovery.base.config.upstreams import DNS_PORT
+from discovery.base.system import netlink
 from discovery.containers.model import resolvers
 from discovery.containers.model.container import Inspected
 from discovery.containers.tracker.engine import EngineUnavailable, Event
 from discovery.containers.tracker.inventory import Inventory, Reader
 from discovery.containers.tracker.tasks import TrackerTasks
-from discovery.system import netlink
 
 
 def own_addresses(dns_listen: Iterable[str], host_address: str) -> set[str]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from discovery.system.tasks import BackgroundTasks
+from discovery.base.system.tasks import BackgroundTasks
 
 
 class TrackerTasks(BackgroundTasks):

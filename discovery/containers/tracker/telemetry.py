@@ -17,8 +17,8 @@ from typing import Any, Final
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, generate_latest
 
-from discovery import limits
-from discovery.conditions import Condition
+from discovery.base import limits
+from discovery.base.conditions import Condition
 from discovery.containers.model.desired import Key
 
 logger: Final = logging.getLogger(__name__)

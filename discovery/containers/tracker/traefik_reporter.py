@@ -1,4 +1,4 @@
-"""Repeat the Traefik labels of a host's registered containers to the nodes (:mod:`discovery.traffic.traefik`)."""
+"""Repeat the Traefik labels of a host's registered containers to the nodes (:mod:`discovery.base.traffic.traefik`)."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ from typing import Final
 
 import msgspec
 
-from discovery import limits
+from discovery.base import limits
+from discovery.base.conditions import Condition
+from discovery.base.system.tasks import wait_for_event
+from discovery.base.text import brief
+from discovery.base.traffic import traefik
 from discovery.client.async_http import AsyncClient
-from discovery.conditions import Condition
 from discovery.containers.model.desired import Claim
 from discovery.containers.tracker.reconciler import Reconciler
 from discovery.containers.tracker.registrar import REGISTRY_ERRORS
-from discovery.system.tasks import wait_for_event
-from discovery.text import brief
-from discovery.traffic import traefik
 
 GATHER_S: Final = 0.2  # containers start in groups, and a node may not have applied their registrations yet
 _TOO_LONG: Final = (

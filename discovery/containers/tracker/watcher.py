@@ -16,6 +16,7 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import partial
 from typing import Final
 
+from discovery.base.errors import FieldError
 from discovery.containers.linux import pidfd
 from discovery.containers.model.container import Container
 from discovery.containers.model.desired import Claim, Options, desired_state
@@ -26,7 +27,6 @@ from discovery.containers.tracker.inventory import CONCURRENT_INSPECTIONS_MAX, I
 from discovery.containers.tracker.plan import Cause, ClaimSink
 from discovery.containers.tracker.tasks import TrackerTasks
 from discovery.containers.tracker.telemetry import INVALID_LABELS, Telemetry
-from discovery.errors import FieldError
 
 logger: Final = logging.getLogger(__name__)
 

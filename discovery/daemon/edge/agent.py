@@ -22,21 +22,21 @@ from urllib.parse import urlsplit
 import msgspec
 from aiohttp import hdrs
 
-from discovery.access import trust
 from discovery.api.edge.upstream import Reply, Request, Upstream
 from discovery.api.request.context import AGENT_HELD, AGENT_LOCK
-from discovery.command import PortState
-from discovery.conditions import Condition
-from discovery.edge.replica import Replica
-from discovery.errors import Conflict, InvalidInput, NotApplied, RegistryError
-from discovery.model import is_host_name
-from discovery.registry.clocks import EdgeClock
-from discovery.reserved_keys import consul_records, core_keys
-from discovery.reserved_keys.agents import TTL_MS, AgentInfo, Registration
-from discovery.retry.server_list import ServerList
-from discovery.security import client_tls
-from discovery.system import host
-from discovery.traffic import calls
+from discovery.base.access import trust
+from discovery.base.command import PortState
+from discovery.base.conditions import Condition
+from discovery.base.credentials import client_tls
+from discovery.base.errors import Conflict, InvalidInput, NotApplied, RegistryError
+from discovery.base.model import is_host_name
+from discovery.base.reserved_keys import catalog_records, core_keys
+from discovery.base.reserved_keys.agents import TTL_MS, AgentInfo, Registration
+from discovery.base.retry.server_list import ServerList
+from discovery.base.system import host
+from discovery.base.traffic import calls
+from discovery.cluster.registry.clocks import EdgeClock
+from discovery.daemon.edge.replica import Replica
 
 logger: Final = logging.getLogger(__name__)
 
@@ -126,7 +126,7 @@ class Standing:
 
 
 class ClusterClient:
-    """The transport of :class:`discovery.agent.loop.AgentLoop`. It stays with one node until that node fails.
+    """The transport of :class:`discovery.host.agent.loop.AgentLoop`. It stays with one node until that node fails.
 
     Args:
         related: returns those of some nodes that may be used.
@@ -269,7 +269,9 @@ async def _node_addresses(replica: Replica) -> list[str]:
         status = replica.status()
         stored = (replica.store.key(core_keys.key(core_keys.NODES, member.id)) for member in status.members)
         nodes = [
-            node for key in stored if key is not None and (node := consul_records.read(key, consul_records.NodeRecord))
+            node
+            for key in stored
+            if key is not None and (node := catalog_records.read(key, catalog_records.NodeRecord))
         ]
         polls -= bool(status.members)
         if nodes or polls <= 0:

@@ -22,20 +22,20 @@ from typing import Final, NoReturn
 
 import aiohttp
 
-from discovery import feature_levels, limits
 from discovery.api.edge.upstream import ResettingConnector
+from discovery.base import feature_levels, limits
+from discovery.base.conditions import Condition
+from discovery.base.credentials import client_tls
+from discovery.base.errors import ConfigError, CorruptData, NotApplied, Unavailable
+from discovery.base.retry.backoff import retry_delay_s
+from discovery.base.retry.server_list import ServerList, entries
+from discovery.base.system import user_files
+from discovery.base.system.tasks import wait_for_event
 from discovery.client.async_http import describe_error
-from discovery.conditions import Condition
-from discovery.edge.replica import Replica
-from discovery.errors import ConfigError, CorruptData, NotApplied, Unavailable
-from discovery.feed import edge_frames, frames
-from discovery.registry import lost_data
-from discovery.retry.backoff import retry_delay_s
-from discovery.retry.server_list import ServerList, entries
-from discovery.security import client_tls
-from discovery.store.apply import restore
-from discovery.system import user_files
-from discovery.system.tasks import wait_for_event
+from discovery.cluster.feed import edge_frames, frames
+from discovery.cluster.registry import lost_data
+from discovery.cluster.store.apply import restore
+from discovery.daemon.edge.replica import Replica
 
 logger: Final = logging.getLogger(__name__)
 

@@ -10,32 +10,32 @@ from urllib.parse import quote
 import msgspec
 from aiohttp import hdrs
 
-from discovery.agent.entries import Correction, Name, Outcome
-from discovery.agent.files.model import Definition
-from discovery.agent.loop import AgentLoop
 from discovery.api.agents import check_results
 from discovery.api.agents.corrections import Receipt
 from discovery.api.agents.vouchers import Issued
 from discovery.api.caller import AGENT, AGENT_TOKEN, HOPS
 from discovery.api.edge.upstream import HISTORY, Reply, Request, Upstream
 from discovery.api.request.context import AGENT_LOCK, CLIENT, REVISION
-from discovery.checks.allowlist import Allowlist
-from discovery.checks.runner import Backend, Runner
-from discovery.config.schema import Config
-from discovery.consul.active_checks import StoredChecks
-from discovery.consul.fields import ConsulError
-from discovery.edge.replica import Replica
-from discovery.errors import NotApplied
-from discovery.registry.served import ServedRegistry
-from discovery.reserved_keys.agents import FILE_CLIENT, AgentInfo
-from discovery.store import Store
-from discovery.system import shared_range
+from discovery.base.config.schema import Config
+from discovery.base.errors import NotApplied
+from discovery.base.reserved_keys.agents import FILE_CLIENT, AgentInfo
+from discovery.base.system import shared_range
+from discovery.cluster.catalog.active_checks import StoredChecks
+from discovery.cluster.catalog.checks.allowlist import Allowlist
+from discovery.cluster.catalog.fields import ConsulError
+from discovery.cluster.registry.served import ServedRegistry
+from discovery.cluster.store import Store
+from discovery.daemon.edge.replica import Replica
+from discovery.host.agent.entries import Correction, Name, Outcome
+from discovery.host.agent.files.model import Definition
+from discovery.host.agent.loop import AgentLoop
+from discovery.host.checks.runner import Backend, Runner
 
 _REASON_BYTES_MAX: Final = 500
 
 
 class EdgeTransport:
-    """The :class:`discovery.agent.transport.Transport` of an edge.
+    """The :class:`discovery.host.agent.transport.Transport` of an edge.
 
     Args:
         registration: returns the edge's agent loop, which is created later, from the reconciler of this transport.

@@ -23,37 +23,37 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from discovery import limits
-from discovery.agent import record_file
-from discovery.agent.host import Host
-from discovery.agent.loop import AgentLoop
-from discovery.agent.port_watch import PortWatch
-from discovery.agent.service import LocalServices
 from discovery.api.edge.forwarder import Link
 from discovery.api.edge.upstream import Upstream
-from discovery.config.schema import Config
-from discovery.edge import agent
-from discovery.edge.feed_client import FeedClient
-from discovery.edge.local_services import EdgeTransport, check_runner
-from discovery.edge.removal import Removal
-from discovery.edge.replica import Replica
-from discovery.edge.state_file import StateFile
-from discovery.errors import ConfigError, NotApplied
-from discovery.feed.frames import Sample
-from discovery.feed.server import FeedHub
-from discovery.frontend.control import Control, run_supervised
-from discovery.frontend.own_host import OwnHost
-from discovery.frontend.servers import Frontend, report_liveness
-from discovery.node.client_files import ClientFiles, find_ca_file
-from discovery.registry.metrics import conditions_of
-from discovery.reserved_keys.agents import AgentInfo
+from discovery.base import limits
+from discovery.base.config.schema import Config
+from discovery.base.errors import ConfigError, NotApplied
+from discovery.base.reserved_keys.agents import AgentInfo
+from discovery.base.system import liveness, syscalls
+from discovery.base.system.abort import abort_process
+from discovery.base.system.tasks import BackgroundTasks, wait_for_event
+from discovery.cluster.feed.frames import Sample
+from discovery.cluster.feed.server import FeedHub
+from discovery.cluster.registry.metrics import conditions_of
+from discovery.daemon.edge import agent
+from discovery.daemon.edge.feed_client import FeedClient
+from discovery.daemon.edge.local_services import EdgeTransport, check_runner
+from discovery.daemon.edge.removal import Removal
+from discovery.daemon.edge.replica import Replica
+from discovery.daemon.edge.state_file import StateFile
+from discovery.daemon.frontend.control import Control, run_supervised
+from discovery.daemon.frontend.own_host import OwnHost
+from discovery.daemon.frontend.servers import Frontend, report_liveness
+from discovery.daemon.node.client_files import ClientFiles, find_ca_file
+from discovery.host.agent import record_file
+from discovery.host.agent.host import Host
+from discovery.host.agent.loop import AgentLoop
+from discovery.host.agent.port_watch import PortWatch
+from discovery.host.agent.service import LocalServices
 from discovery.supervisor.launch import NodeSettings
-from discovery.system import liveness, syscalls
-from discovery.system.abort import abort_process
-from discovery.system.tasks import BackgroundTasks, wait_for_event
 
 if TYPE_CHECKING:
-    from discovery.api.envoy.xds.server import Server as XdsServer
+    from discovery.integrations.envoy.xds.server import Server as XdsServer
 
 logger: Final = logging.getLogger("discovery.edge")
 
@@ -139,7 +139,7 @@ class Edge:
         replica.conditions += [part.conditions for part in parts]
 
     def _xds_server(self, config: Config) -> XdsServer:
-        from discovery.edge import xds  # only at start-up, and only if xDS is enabled
+        from discovery.integrations.envoy import edge as xds  # only at start-up, and only if xDS is enabled
 
         return xds.create(self._replica, config, self._frontend.local_token, self._own.agent.position)
 

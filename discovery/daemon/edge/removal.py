@@ -7,7 +7,7 @@ import logging
 from pathlib import Path
 from typing import Final
 
-from discovery.edge.replica import Replica
+from discovery.daemon.edge.replica import Replica
 
 logger: Final = logging.getLogger(__name__)
 

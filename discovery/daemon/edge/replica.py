@@ -1,7 +1,7 @@
 """The edge's read-only copy of the registry.
 
-It is a :class:`discovery.registry.served.ServedRegistry`, as a node's registry is. The API forwards writes to a node
-(:mod:`discovery.api.edge`). Any write that still arrives here is rejected.
+It is a :class:`discovery.cluster.registry.served.ServedRegistry`, as a node's registry is. The API forwards writes to a
+node (:mod:`discovery.api.edge`). Any write that still arrives here is rejected.
 
 A *history* is the cluster's sequence of revisions, which a bootstrap or restore starts. ``store.history`` is its id,
 and is empty until the edge has a state.
@@ -15,24 +15,24 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Final, NoReturn
 
-from discovery import limits
-from discovery.command import Command, Idempotency, TxnDone, Written
-from discovery.conditions import Condition
-from discovery.errors import CorruptData, NotApplied, Unavailable
-from discovery.feed import edge_frames, frames
-from discovery.feed.frames import Sample
-from discovery.feed.server import FeedHub
-from discovery.lease.heartbeats import Beat, HeartbeatResult, Records
-from discovery.lease.leadership import Consensus, Leadership
-from discovery.model import Lease, Token
-from discovery.raft.protocol.status import RaftStatus, is_lagging
-from discovery.registry import readiness
-from discovery.registry.readiness import ALL, Problem
-from discovery.registry.waiters import ChangeNotifier
-from discovery.reserved_keys import edge_keys
-from discovery.store import Store
-from discovery.store.replica import change_sets
-from discovery.store.snapshot.writer import without_keys
+from discovery.base import limits
+from discovery.base.command import Command, Idempotency, TxnDone, Written
+from discovery.base.conditions import Condition
+from discovery.base.errors import CorruptData, NotApplied, Unavailable
+from discovery.base.model import Lease, Token
+from discovery.base.reserved_keys import edge_keys
+from discovery.cluster.feed import edge_frames, frames
+from discovery.cluster.feed.frames import Sample
+from discovery.cluster.feed.server import FeedHub
+from discovery.cluster.lease.heartbeats import Beat, HeartbeatResult, Records
+from discovery.cluster.lease.leadership import Consensus, Leadership
+from discovery.cluster.raft.protocol.status import RaftStatus, is_lagging
+from discovery.cluster.registry import readiness
+from discovery.cluster.registry.readiness import ALL, Problem
+from discovery.cluster.registry.waiters import ChangeNotifier
+from discovery.cluster.store import Store
+from discovery.cluster.store.replica import change_sets
+from discovery.cluster.store.snapshot.writer import without_keys
 
 CATCH_UP_S_MAX: Final = 4.0  # long enough to switch to another node, or to load the state after a restore
 HISTORY_POLL_S: Final = 0.02

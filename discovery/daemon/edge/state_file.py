@@ -16,18 +16,18 @@ from typing import Final
 
 import msgspec
 
-from discovery import feature_levels, limits
-from discovery.conditions import Condition, unsaved
-from discovery.config.schema import Config
-from discovery.edge.replica import Replica
-from discovery.errors import ConfigError, CorruptData
-from discovery.feed import edge_frames, frames
-from discovery.frontend.control import when_unlocked
-from discovery.raft.storage.data_dir import DataDirectory
-from discovery.reserved_keys import edge_keys
-from discovery.retry.server_list import Known, ServerList
-from discovery.store import Store
-from discovery.system import atomic_file, syscalls
+from discovery.base import feature_levels, limits
+from discovery.base.conditions import Condition, unsaved
+from discovery.base.config.schema import Config
+from discovery.base.errors import ConfigError, CorruptData
+from discovery.base.reserved_keys import edge_keys
+from discovery.base.retry.server_list import Known, ServerList
+from discovery.base.system import atomic_file, syscalls
+from discovery.cluster.feed import edge_frames, frames
+from discovery.cluster.raft.storage.data_dir import DataDirectory
+from discovery.cluster.store import Store
+from discovery.daemon.edge.replica import Replica
+from discovery.daemon.frontend.control import when_unlocked
 
 logger: Final = logging.getLogger("discovery.edge")
 

@@ -12,20 +12,20 @@ from typing import Final
 
 import msgspec
 
-from discovery import conditions
-from discovery.conditions import Condition
+from discovery.base import conditions
+from discovery.base.conditions import Condition
+from discovery.base.credentials import LOCAL_TOKEN_FILE, client_tls
+from discovery.base.model import PortFinding
+from discovery.base.system.saved_copy import SavedCopy
+from discovery.base.system.state_file import StateFile
+from discovery.base.system.tasks import wait_for_event
+from discovery.base.traffic.calls import HostCalls
 from discovery.containers.link import API_SOCKET, LINK_SOCKET, Link, short_path
 from discovery.containers.model import host_names, overlay_files
 from discovery.containers.model.host_names import HostNames, HostProjects, NamesByEngine
 from discovery.containers.model.messages import Answering, Bye, Doubts, Greeting, Status
-from discovery.frontend.container_settings import tracker_settings
-from discovery.model import PortFinding
-from discovery.security import LOCAL_TOKEN_FILE, client_tls
+from discovery.daemon.frontend.container_settings import tracker_settings
 from discovery.supervisor.launch import NodeSettings
-from discovery.system.saved_copy import SavedCopy
-from discovery.system.state_file import StateFile
-from discovery.system.tasks import wait_for_event
-from discovery.traffic.calls import HostCalls
 
 OnDoubts = Callable[[Mapping[tuple[str, str, str], PortFinding]], None]
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from urllib.parse import urlsplit
 
-from discovery.config.addresses import is_loopback, listen_address
+from discovery.base.config.addresses import is_loopback, listen_address
+from discovery.base.model import is_host_name
+from discovery.base.system import host
 from discovery.containers.model.settings import TrackerSettings
-from discovery.model import is_host_name
 from discovery.supervisor.launch import NodeSettings
-from discovery.system import host
 
 
 def tracker_settings(settings: NodeSettings) -> TrackerSettings:

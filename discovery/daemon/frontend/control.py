@@ -23,13 +23,13 @@ from typing import Any, Final
 import msgspec
 import uvloop
 
-from discovery.conditions import Condition
-from discovery.errors import ConfigError, OutcomeUnknown
-from discovery.raft.storage.data_dir import DirectoryInUse
+from discovery.base.conditions import Condition
+from discovery.base.errors import ConfigError, OutcomeUnknown
+from discovery.base.system import file_changes, log, standby, syscalls
+from discovery.base.system.file_changes import ChangeDetector
+from discovery.cluster.raft.storage.data_dir import DirectoryInUse
 from discovery.supervisor import old_daemon
 from discovery.supervisor.launch import NodeSettings
-from discovery.system import file_changes, log, standby, syscalls
-from discovery.system.file_changes import ChangeDetector
 
 SEND_TIMEOUT_S: Final = 1.0
 RELOAD_TIMEOUT_S: Final = 10.0
@@ -234,7 +234,7 @@ def run_supervised(
     syscalls.share_one_heap()
     log.setup(settings.config.log.format, settings.config.log.level, process=name)
     if settings.xds_fds:
-        importlib.import_module("discovery.api.envoy.xds.server")  # now, while a predecessor still serves
+        importlib.import_module("discovery.integrations.envoy.xds.server")  # now, while a predecessor still serves
     is_upgrade = standby.wait_for_predecessor()
     control = Control(socket.socket(fileno=settings.control_fd), is_upgrade=is_upgrade)
     try:

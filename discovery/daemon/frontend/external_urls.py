@@ -6,7 +6,7 @@ import contextlib
 from pathlib import Path
 from typing import Final
 
-from discovery.system import atomic_file, user_files
+from discovery.base.system import atomic_file, user_files
 
 FILE: Final = "external-urls"
 URLS_MAX: Final = 16

@@ -13,11 +13,11 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
-from discovery.conditions import Condition
-from discovery.reserved_keys.agents import AgentInfo, is_loopback
-from discovery.store import Store
-from discovery.system import atomic_file, host
-from discovery.system.tasks import wait_for_event
+from discovery.base.conditions import Condition
+from discovery.base.reserved_keys.agents import AgentInfo, is_loopback
+from discovery.base.system import atomic_file, host
+from discovery.base.system.tasks import wait_for_event
+from discovery.cluster.store import Store
 
 logger: Final = logging.getLogger(__name__)
 

@@ -12,24 +12,24 @@ from urllib.parse import urlsplit
 import msgspec
 
 import discovery
-from discovery import conditions, limits, model
-from discovery.config.addresses import WILDCARDS, is_wildcard, split_address
+from discovery.base import conditions, limits, model
+from discovery.base.config.addresses import WILDCARDS, is_wildcard, split_address
+from discovery.base.naming.environments import namespace_in
+from discovery.base.reserved_keys.agents import AgentInfo
+from discovery.base.system import host
+from discovery.base.system.tasks import BackgroundTasks
+from discovery.base.traffic.hosts import Host
+from discovery.base.traffic.projects import ContainerService
+from discovery.base.validation.address_rules import canonical_host, host_rule
+from discovery.cluster.registry.agent_directory import AgentDirectory
+from discovery.cluster.registry.served import ServedRegistry
 from discovery.containers.model import host_names
 from discovery.containers.model.messages import Answering
-from discovery.frontend.container_link import ContainerLink, OnDoubts
-from discovery.frontend.own_addresses import AddressWatch
-from discovery.frontend.own_network import NetworkWatch
-from discovery.naming.environments import namespace_in
-from discovery.network.daemon.address_installer import AddressInstaller
-from discovery.registry.agent_directory import AgentDirectory
-from discovery.registry.served import ServedRegistry
-from discovery.reserved_keys.agents import AgentInfo
+from discovery.containers.network.daemon.address_installer import AddressInstaller
+from discovery.daemon.frontend.container_link import ContainerLink, OnDoubts
+from discovery.daemon.frontend.own_addresses import AddressWatch
+from discovery.daemon.frontend.own_network import NetworkWatch
 from discovery.supervisor.launch import NodeSettings
-from discovery.system import host
-from discovery.system.tasks import BackgroundTasks
-from discovery.traffic.hosts import Host
-from discovery.traffic.projects import ContainerService
-from discovery.validation.address_rules import canonical_host, host_rule
 
 TRACKER_WAIT_S: Final = 5.0  # how long DNS queries wait for the first report of the container tracker
 WORKERS_POLL_S: Final = 0.05

@@ -10,14 +10,14 @@ import socket
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
-from discovery import limits
 from discovery.api.request.client_place import HostNetworks
-from discovery.conditions import Condition
-from discovery.config.addresses import listen_address, parse_ip
-from discovery.config.schema import Config
-from discovery.system import netlink
-from discovery.traffic import name_servers
-from discovery.traffic.hosts import OVERLAY_INTERFACE, HostNetwork, SubnetRoute
+from discovery.base import limits
+from discovery.base.conditions import Condition
+from discovery.base.config.addresses import listen_address, parse_ip
+from discovery.base.config.schema import Config
+from discovery.base.system import netlink
+from discovery.base.traffic import name_servers
+from discovery.base.traffic.hosts import OVERLAY_INTERFACE, HostNetwork, SubnetRoute
 
 PAUSE_S: Final = 0.05  # between two readings, because the start of a container causes several notifications
 POLL_S: Final = 5.0

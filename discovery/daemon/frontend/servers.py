@@ -14,8 +14,6 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from discovery import conditions, limits
-from discovery.agent.service import LocalServices
 from discovery.api import app
 from discovery.api.edge.forwarder import Link
 from discovery.api.http import tls
@@ -23,32 +21,34 @@ from discovery.api.http.request_guard import zone_patterns
 from discovery.api.http.server import Runner, Server
 from discovery.api.join.authority import Authority
 from discovery.api.request.backends import ReplacedStates
-from discovery.checks.allowlist import Allowlist
-from discovery.config.addresses import advertised_host, external_host
-from discovery.config.schema import Config
-from discovery.config.upstreams import forwards_every_name
+from discovery.base import conditions, limits
+from discovery.base.config.addresses import advertised_host, external_host
+from discovery.base.config.schema import Config
+from discovery.base.config.upstreams import forwards_every_name
+from discovery.base.credentials import tokens
+from discovery.base.credentials.cert_reloader import CertReloader
+from discovery.base.credentials.renewal_scheduler import Renewer
+from discovery.base.credentials.server_tls import TlsFiles, load_https
+from discovery.base.model import OWN_SERVICE, Token
+from discovery.base.reserved_keys.agents import AgentInfo
+from discovery.base.system import host, liveness, log, resources
+from discovery.base.system.tasks import BackgroundTasks
+from discovery.cluster.catalog.checks.allowlist import Allowlist
+from discovery.cluster.raft.protocol.status import CertificateStatus
+from discovery.cluster.registry.agent_directory import AgentDirectory
+from discovery.cluster.registry.served import ServedRegistry
+from discovery.cluster.store import Store
+from discovery.daemon.frontend import external_urls
+from discovery.daemon.frontend.control import Control, OnSettings
+from discovery.daemon.frontend.own_host import OwnHost, advertised_hosts, dns_addresses
 from discovery.dns.lookup.resolver import Resolver
 from discovery.dns.zone import static_file
 from discovery.dns.zone.settings import DnsSettings
-from discovery.frontend import external_urls
-from discovery.frontend.control import Control, OnSettings
-from discovery.frontend.own_host import OwnHost, advertised_hosts, dns_addresses
-from discovery.model import OWN_SERVICE, Token
-from discovery.raft.protocol.status import CertificateStatus
-from discovery.registry.agent_directory import AgentDirectory
-from discovery.registry.served import ServedRegistry
-from discovery.reserved_keys.agents import AgentInfo
-from discovery.security import tokens
-from discovery.security.cert_reloader import CertReloader
-from discovery.security.renewal_scheduler import Renewer
-from discovery.security.server_tls import TlsFiles, load_https
-from discovery.store import Store
+from discovery.host.agent.service import LocalServices
 from discovery.supervisor.launch import NodeSettings
-from discovery.system import host, liveness, log, resources
-from discovery.system.tasks import BackgroundTasks
 
 if TYPE_CHECKING:
-    from discovery.api.envoy.xds.server import Server as XdsServer
+    from discovery.integrations.envoy.xds.server import Server as XdsServer
 
 logger: Final = logging.getLogger(__name__)
 

@@ -1,17 +1,17 @@
-"""A node as an agent: the transport that :mod:`discovery.agent.loop` uses to reach the node's own registry."""
+"""A node as an agent: the transport that :mod:`discovery.host.agent.loop` uses to reach the node's own registry."""
 
 from __future__ import annotations
 
 from typing import Final
 
-from discovery.agent.loop import AgentLoop
-from discovery.agent.reconciler import Reconciler
-from discovery.consul import agent_membership
-from discovery.errors import Conflict, NotApplied
-from discovery.node.client_files import ClientFiles
-from discovery.registry.readiness import Problem
-from discovery.registry.service import Registry
-from discovery.reserved_keys.agents import AgentInfo
+from discovery.base.errors import Conflict, NotApplied
+from discovery.base.reserved_keys.agents import AgentInfo
+from discovery.cluster.catalog import agent_membership
+from discovery.cluster.registry.readiness import Problem
+from discovery.cluster.registry.service import Registry
+from discovery.daemon.node.client_files import ClientFiles
+from discovery.host.agent.loop import AgentLoop
+from discovery.host.agent.reconciler import Reconciler
 
 REQUEST_TIMEOUT_S: Final = 1.0
 _DATACENTER: Final = "datacenter"  # an RPC kind, which must not change

@@ -11,8 +11,8 @@ from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
 from typing import Final, NamedTuple
 
-from discovery import limits
-from discovery.config.schema import Backup
+from discovery.base import limits
+from discovery.base.config.schema import Backup
 
 DIRECTORY: Final = "backups"
 """The default place of the files, inside the data directory."""

@@ -18,19 +18,19 @@ from pathlib import Path
 from typing import BinaryIO, Final
 
 import discovery
-from discovery import limits
-from discovery.command import Switch
-from discovery.conditions import Condition
-from discovery.config.schema import Config
-from discovery.errors import RegistryError
-from discovery.feed.frames import Sample
-from discovery.node import backup_files
-from discovery.node.backup_files import File
-from discovery.registry.service import Registry
-from discovery.store.snapshot import backup
-from discovery.store.snapshot.writer import Snapshot
-from discovery.store.tables import lineage
-from discovery.system import atomic_file
+from discovery.base import limits
+from discovery.base.command import Switch
+from discovery.base.conditions import Condition
+from discovery.base.config.schema import Config
+from discovery.base.errors import RegistryError
+from discovery.base.system import atomic_file
+from discovery.cluster.feed.frames import Sample
+from discovery.cluster.registry.service import Registry
+from discovery.cluster.store.snapshot import backup
+from discovery.cluster.store.snapshot.writer import Snapshot
+from discovery.cluster.store.tables import lineage
+from discovery.daemon.node import backup_files
+from discovery.daemon.node.backup_files import File
 
 logger: Final = logging.getLogger(__name__)
 

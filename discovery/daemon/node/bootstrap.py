@@ -28,21 +28,21 @@ from typing import Final
 
 import msgspec
 
-from discovery import feature_levels
-from discovery.access import host_tokens
-from discovery.command import Failure, Meta, Put, Stage, Switch, encode
-from discovery.conditions import Condition
-from discovery.errors import ConfigError, CorruptData, NotApplied, Overloaded, RegistryError, ServerError
-from discovery.raft.node import Raft
-from discovery.registry import host_removal, lost_data, restored_tokens
-from discovery.registry.agent_contacts import Lag
-from discovery.registry.service import Registry
-from discovery.reserved_keys import core_keys
-from discovery.reserved_keys.agents import NEW_CLUSTER, SETTINGS_KEY, liveness_key
-from discovery.store import Store
-from discovery.store.snapshot import backup
-from discovery.store.tables import agent_records
-from discovery.system import atomic_file, user_files
+from discovery.base import feature_levels
+from discovery.base.access import host_tokens
+from discovery.base.command import Failure, Meta, Put, Stage, Switch, encode
+from discovery.base.conditions import Condition
+from discovery.base.errors import ConfigError, CorruptData, NotApplied, Overloaded, RegistryError, ServerError
+from discovery.base.reserved_keys import core_keys
+from discovery.base.reserved_keys.agents import NEW_CLUSTER, SETTINGS_KEY, liveness_key
+from discovery.base.system import atomic_file, user_files
+from discovery.cluster.raft.node import Raft
+from discovery.cluster.registry import host_removal, lost_data, restored_tokens
+from discovery.cluster.registry.agent_contacts import Lag
+from discovery.cluster.registry.service import Registry
+from discovery.cluster.store import Store
+from discovery.cluster.store.snapshot import backup
+from discovery.cluster.store.tables import agent_records
 
 logger: Final = logging.getLogger(__name__)
 

@@ -8,23 +8,23 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Final
 
-from discovery.access import trust
 from discovery.api.join.authority import Authority
-from discovery.conditions import CERTIFICATE_FILES, Condition
-from discovery.config.addresses import external_host
-from discovery.config.schema import Config
-from discovery.errors import ConfigError, Unavailable
-from discovery.feed.frames import Sample
-from discovery.lease.leadership import Leadership
-from discovery.lease.pause import PAUSE_S_MAX, CertificatePause
-from discovery.node.keyrings import CaKeyring, Keyring, SecretKeyring
-from discovery.raft.transport.pool import Transport
-from discovery.security.cert_reloader import CertReloader
+from discovery.base.access import trust
+from discovery.base.conditions import CERTIFICATE_FILES, Condition
+from discovery.base.config.addresses import external_host
+from discovery.base.config.schema import Config
+from discovery.base.credentials.cert_reloader import CertReloader
+from discovery.base.credentials.renewal_plan import Request
+from discovery.base.credentials.renewal_scheduler import Renewer
+from discovery.base.credentials.rotation_plan import COMMANDS, Credential
+from discovery.base.credentials.server_tls import TlsFiles
+from discovery.base.errors import ConfigError, Unavailable
+from discovery.cluster.feed.frames import Sample
+from discovery.cluster.lease.leadership import Leadership
+from discovery.cluster.lease.pause import PAUSE_S_MAX, CertificatePause
+from discovery.cluster.raft.transport.pool import Transport
+from discovery.daemon.node.keyrings import CaKeyring, Keyring, SecretKeyring
 from discovery.security.identity import read_former
-from discovery.security.renewal_plan import Request
-from discovery.security.renewal_scheduler import Renewer
-from discovery.security.rotation_plan import COMMANDS, Credential
-from discovery.security.server_tls import TlsFiles
 
 logger: Final = logging.getLogger(__name__)
 

@@ -16,16 +16,16 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from discovery.access import trust
+from discovery.base.access import trust
+from discovery.base.conditions import CLIENT_FILES, Condition
+from discovery.base.config.schema import Config
+from discovery.base.credentials import client_tls
+from discovery.base.reserved_keys.agents import AgentInfo
+from discovery.base.retry import server_list
 from discovery.client import known_cluster
-from discovery.conditions import CLIENT_FILES, Condition
-from discovery.config.schema import Config
-from discovery.reserved_keys.agents import AgentInfo
-from discovery.retry import server_list
-from discovery.security import client_tls
 
 if TYPE_CHECKING:
-    from discovery.raft.protocol.types import RaftStatus
+    from discovery.cluster.raft.protocol.types import RaftStatus
 
 logger: Final = logging.getLogger(__name__)
 
@@ -55,8 +55,8 @@ class ClientFiles:
         ca_file: from :func:`find_ca_file`.
 
     Attributes:
-        acknowledged: the digest of the CAs in the file, :data:`discovery.access.trust.UNWRITABLE`, or empty if unknown.
-            The agent registers it, and a rotation waits for it.
+        acknowledged: the digest of the CAs in the file, :data:`discovery.base.access.trust.UNWRITABLE`, or empty if
+            unknown. The agent registers it, and a rotation waits for it.
     """
 
     def __init__(self, ca_file: Path | None) -> None:

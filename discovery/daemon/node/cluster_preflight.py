@@ -10,16 +10,16 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import urlsplit
 
-from discovery import feature_levels
+from discovery.base import feature_levels
+from discovery.base.config.schema import Config
+from discovery.base.credentials import LOCAL_TOKEN_FILE, client_tls
+from discovery.base.errors import ConfigError, RegistryError
+from discovery.base.reserved_keys.issuer_record import Issuer
+from discovery.base.text import printable
 from discovery.client.http import Client, Unreachable, path
-from discovery.config.schema import Config
-from discovery.errors import ConfigError, RegistryError
-from discovery.node.empty_rules import login_condition
-from discovery.reserved_keys.issuer_record import Issuer
-from discovery.security import LOCAL_TOKEN_FILE, client_tls
+from discovery.daemon.node.empty_rules import login_condition
 from discovery.supervisor import upgrade_status
 from discovery.supervisor.sockets import dialable
-from discovery.text import printable
 
 logger: Final = logging.getLogger("discovery.node")
 

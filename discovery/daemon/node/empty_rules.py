@@ -10,14 +10,14 @@ import shlex
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from discovery import limits
-from discovery.access import mesh
-from discovery.api.login import issuers
-from discovery.conditions import Condition
-from discovery.registry.service import Registry
-from discovery.reserved_keys.issuer_record import Issuer
-from discovery.reserved_keys.issuer_rules import EVERYONE, protects_nothing, with_condition
-from discovery.text import brief
+from discovery.base import limits
+from discovery.base.access import mesh
+from discovery.base.conditions import Condition
+from discovery.base.reserved_keys.issuer_record import Issuer
+from discovery.base.reserved_keys.issuer_rules import EVERYONE, protects_nothing, with_condition
+from discovery.base.text import brief
+from discovery.cluster.registry.service import Registry
+from discovery.integrations.login import issuers
 
 _NAMES_MAX: Final = 3
 

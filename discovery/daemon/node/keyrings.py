@@ -18,16 +18,16 @@ from typing import ClassVar, Final
 import msgspec
 from msgspec.structs import replace
 
-from discovery.access import trust
-from discovery.config import cluster_secret
-from discovery.config.schema import Config
-from discovery.errors import ConfigError, Unavailable
-from discovery.security import server_tls
+from discovery.base.access import trust
+from discovery.base.config import cluster_secret
+from discovery.base.config.schema import Config
+from discovery.base.credentials import server_tls
+from discovery.base.credentials.pem_files import in_memory
+from discovery.base.credentials.renewal_scheduler import Renewer, run_module
+from discovery.base.credentials.rotation_plan import Credential, Phase, Rotation, identify
+from discovery.base.errors import ConfigError, Unavailable
+from discovery.base.system import atomic_file, user_files
 from discovery.security.identity import FormerCa, read_former
-from discovery.security.pem_files import in_memory
-from discovery.security.renewal_scheduler import Renewer, run_module
-from discovery.security.rotation_plan import Credential, Phase, Rotation, identify
-from discovery.system import atomic_file, user_files
 
 LINKS_MAX: Final = 3
 """A client can miss this many rotations of the CA and still verify the nodes."""
@@ -249,7 +249,7 @@ class CaKeyring(Keyring):
 
 
 class SecretKeyring(Keyring):
-    """The cluster secret; see :func:`discovery.config.cluster_secret.in_use` for its files."""
+    """The cluster secret; see :func:`discovery.base.config.cluster_secret.in_use` for its files."""
 
     credential = "secret"
 

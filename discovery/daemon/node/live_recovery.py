@@ -13,10 +13,10 @@ from typing import Final
 
 import msgspec
 
-from discovery.errors import DiskFull
-from discovery.raft.recovery import open_survivor
-from discovery.raft.storage.data_dir import IDENTITY_FILE, stored_identity
-from discovery.system import atomic_file
+from discovery.base.errors import DiskFull
+from discovery.base.system import atomic_file
+from discovery.cluster.raft.recovery import open_survivor
+from discovery.cluster.raft.storage.data_dir import IDENTITY_FILE, stored_identity
 
 logger: Final = logging.getLogger(__name__)
 

@@ -4,33 +4,33 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from discovery.access import acl
-from discovery.agent.entries import Correction, Name, Outcome
-from discovery.agent.files import registration
-from discovery.agent.files.model import Definition
 from discovery.api import auth
 from discovery.api.agents import check_results, corrections
-from discovery.checks.allowlist import Allowlist
-from discovery.checks.runner import Backend, Runner
-from discovery.config.addresses import is_loopback
-from discovery.config.schema import Config
-from discovery.consul import check_definition, check_plan, parsing, service_plan
-from discovery.consul.active_checks import StoredChecks
-from discovery.consul.fields import reject
-from discovery.consul.planner import CatalogPlan
-from discovery.consul.scope import CLUSTER, AgentScope
-from discovery.consul.writer import CatalogWriter
-from discovery.errors import Forbidden, NotApplied, Unauthorized
-from discovery.registry.service import Registry
-from discovery.registry.token_index import token_of_voucher
-from discovery.reserved_keys.agents import AgentInfo
-from discovery.reserved_keys.consul_records import CheckRecord
-from discovery.store import Store
-from discovery.system import shared_range
+from discovery.base.access import acl
+from discovery.base.config.addresses import is_loopback
+from discovery.base.config.schema import Config
+from discovery.base.errors import Forbidden, NotApplied, Unauthorized
+from discovery.base.reserved_keys.agents import AgentInfo
+from discovery.base.reserved_keys.catalog_records import CheckRecord
+from discovery.base.system import shared_range
+from discovery.cluster.catalog import check_definition, check_plan, parsing, service_plan
+from discovery.cluster.catalog.active_checks import StoredChecks
+from discovery.cluster.catalog.checks.allowlist import Allowlist
+from discovery.cluster.catalog.fields import reject
+from discovery.cluster.catalog.planner import CatalogPlan
+from discovery.cluster.catalog.scope import CLUSTER, AgentScope
+from discovery.cluster.catalog.writer import CatalogWriter
+from discovery.cluster.registry.service import Registry
+from discovery.cluster.registry.token_index import token_of_voucher
+from discovery.cluster.store import Store
+from discovery.host.agent.entries import Correction, Name, Outcome
+from discovery.host.agent.files import registration
+from discovery.host.agent.files.model import Definition
+from discovery.host.checks.runner import Backend, Runner
 
 
 class NodeTransport:
-    """The :class:`discovery.agent.transport.Transport` of a node. Without a token, it may register anything.
+    """The :class:`discovery.host.agent.transport.Transport` of a node. Without a token, it may register anything.
 
     Args:
         authorizer: verifies the tokens of definitions; ``None`` if this node ignores tokens.

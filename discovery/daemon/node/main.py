@@ -24,53 +24,53 @@ from urllib.parse import urlsplit
 import msgspec
 
 import discovery
-from discovery.access import trust
-from discovery.agent import record_file
-from discovery.agent.host import Host
-from discovery.agent.port_watch import PortWatch
-from discovery.agent.service import LocalServices
 from discovery.api import auth
 from discovery.api.watch.manager import WatchManager
-from discovery.command import MarkPorts
-from discovery.config.schema import Config
-from discovery.consul.check_reaper import CheckReaper
+from discovery.base.access import trust
+from discovery.base.command import MarkPorts
+from discovery.base.config.schema import Config
+from discovery.base.credentials.cert_reloader import CertReloader
+from discovery.base.errors import ConfigError, CorruptData, DiskFull, RegistryError
+from discovery.base.feature_levels import FLOOR, UnsupportedFeatureLevel, refusal
+from discovery.base.system import liveness, syscalls
+from discovery.base.system.abort import abort_process
+from discovery.base.system.tasks import BackgroundTasks
+from discovery.cluster.catalog.check_reaper import CheckReaper
+from discovery.cluster.feed.server import FeedHub
+from discovery.cluster.raft.admin import MemberHooks
+from discovery.cluster.raft.core.syncobj_patch import verify_source
+from discovery.cluster.raft.node import Raft, RaftConfig
+from discovery.cluster.raft.storage import data_dir
+from discovery.cluster.registry.service import Registry
+from discovery.containers.network.daemon.address_allocator import AddressAllocator
+from discovery.daemon.frontend.control import Control, run_supervised, when_unlocked
+from discovery.daemon.frontend.own_host import OwnHost
+from discovery.daemon.frontend.servers import Frontend, report_liveness
+from discovery.daemon.node import live_recovery, self_registration
+from discovery.daemon.node.agent import REGISTERING, NodeAgent
+from discovery.daemon.node.backups import Backups
+from discovery.daemon.node.bootstrap import Bootstrap
+from discovery.daemon.node.certificates import Certificates
+from discovery.daemon.node.client_files import ClientFiles, find_ca_file
+from discovery.daemon.node.empty_rules import EmptyRules
+from discovery.daemon.node.local_services import NodeTransport, check_runner
+from discovery.daemon.node.member_reaper import MemberReaper
+from discovery.daemon.node.project_keeper import ProjectKeeper
+from discovery.daemon.node.relocation import Relocator
+from discovery.daemon.node.rotation import Rotator
+from discovery.daemon.node.setting_defaults import SettingDefaults
 from discovery.dns.zone.settings import DnsSettings
-from discovery.errors import ConfigError, CorruptData, DiskFull, RegistryError
-from discovery.feature_levels import FLOOR, UnsupportedFeatureLevel, refusal
-from discovery.feed.server import FeedHub
-from discovery.frontend.control import Control, run_supervised, when_unlocked
-from discovery.frontend.own_host import OwnHost
-from discovery.frontend.servers import Frontend, report_liveness
-from discovery.liveness.host_monitor import HostMonitor
-from discovery.network.daemon.address_allocator import AddressAllocator
-from discovery.node import live_recovery, self_registration
-from discovery.node.agent import REGISTERING, NodeAgent
-from discovery.node.backups import Backups
-from discovery.node.bootstrap import Bootstrap
-from discovery.node.certificates import Certificates
-from discovery.node.client_files import ClientFiles, find_ca_file
-from discovery.node.dns_updates import UpdateHandler
-from discovery.node.empty_rules import EmptyRules
-from discovery.node.local_services import NodeTransport, check_runner
-from discovery.node.member_reaper import MemberReaper
-from discovery.node.project_keeper import ProjectKeeper
-from discovery.node.relocation import Relocator
-from discovery.node.rotation import Rotator
-from discovery.node.setting_defaults import SettingDefaults
-from discovery.node.sync_reaper import SyncReaper
-from discovery.raft.admin import MemberHooks
-from discovery.raft.core.syncobj_patch import verify_source
-from discovery.raft.node import Raft, RaftConfig
-from discovery.raft.storage import data_dir
-from discovery.registry.service import Registry
-from discovery.security.cert_reloader import CertReloader
+from discovery.host.agent import record_file
+from discovery.host.agent.host import Host
+from discovery.host.agent.port_watch import PortWatch
+from discovery.host.agent.service import LocalServices
+from discovery.host.liveness.host_monitor import HostMonitor
+from discovery.integrations.dns_primary.node_updates import UpdateHandler
+from discovery.integrations.syncs.reaper import SyncReaper
 from discovery.supervisor.launch import NodeSettings
-from discovery.system import liveness, syscalls
-from discovery.system.abort import abort_process
-from discovery.system.tasks import BackgroundTasks
 
 if TYPE_CHECKING:
-    from discovery.api.envoy.xds.server import Server as XdsServer
+    from discovery.integrations.envoy.xds.server import Server as XdsServer
 
 logger: Final = logging.getLogger("discovery.node")
 
@@ -270,7 +270,7 @@ class Node:
 
     def _xds_server(self) -> XdsServer:
         # imported at start-up, and only if xDS is enabled, because HTTP/2 costs memory
-        from discovery.api.envoy.xds import server
+        from discovery.integrations.envoy.xds import server
 
         config = self._settings.config
         authorizer = auth.make_authorizer(self._registry, config.http.anonymous, self._frontend.local_token)

@@ -9,16 +9,16 @@ from __future__ import annotations
 import contextlib
 from typing import Final
 
-from discovery.access import host_tokens
-from discovery.command import Deregister
-from discovery.consul import agent_membership, node_plan
-from discovery.consul.planner import CatalogPlan
-from discovery.consul.writer import CatalogWriter
-from discovery.errors import NotFound
-from discovery.model import OWN_SERVICE
-from discovery.registry import host_removal
-from discovery.registry.leader_loop import LeaderLoop
-from discovery.registry.service import Registry
+from discovery.base.access import host_tokens
+from discovery.base.command import Deregister
+from discovery.base.errors import NotFound
+from discovery.base.model import OWN_SERVICE
+from discovery.cluster.catalog import agent_membership, node_plan
+from discovery.cluster.catalog.planner import CatalogPlan
+from discovery.cluster.catalog.writer import CatalogWriter
+from discovery.cluster.registry import host_removal
+from discovery.cluster.registry.leader_loop import LeaderLoop
+from discovery.cluster.registry.service import Registry
 
 ACTOR: Final = "membership"
 

@@ -8,13 +8,13 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery import feature_levels, limits
-from discovery.command import Put
-from discovery.registry.agent_directory import AgentDirectory
-from discovery.registry.leader_loop import LeaderLoop
-from discovery.registry.projects import Plan, Projects
-from discovery.registry.service import Registry
-from discovery.reserved_keys.agents import SETTINGS_KEY, stored_flags, stored_settings
+from discovery.base import feature_levels, limits
+from discovery.base.command import Put
+from discovery.base.reserved_keys.agents import SETTINGS_KEY, stored_flags, stored_settings
+from discovery.cluster.registry.agent_directory import AgentDirectory
+from discovery.cluster.registry.leader_loop import LeaderLoop
+from discovery.cluster.registry.projects import Plan, Projects
+from discovery.cluster.registry.service import Registry
 
 ACTOR: Final = "projects"
 SWEEP_INTERVAL_S: Final = 3600.0

@@ -1,4 +1,4 @@
-"""Keep the inherited hosts, localities and addresses of instances up to date (:mod:`discovery.traffic.placement`).
+"""Keep the inherited hosts, localities and addresses of instances up to date (:mod:`discovery.base.traffic.placement`).
 
 Only the leader acts. It scans all instances when it takes office and when an agent changes, and otherwise examines the
 instances that are written. The latter covers registrations that a lagging node completed with an outdated locality.
@@ -12,15 +12,15 @@ from collections.abc import Iterable, Iterator
 from itertools import filterfalse
 from typing import Final
 
-from discovery import limits
-from discovery.command import Relocate, Relocation
-from discovery.model import ChangeSet, InstanceRecord
-from discovery.naming import sites
-from discovery.registry.agent_directory import AgentDirectory
-from discovery.registry.leader_loop import LeaderLoop
-from discovery.registry.service import Registry
-from discovery.store import Store
-from discovery.traffic import placement
+from discovery.base import limits
+from discovery.base.command import Relocate, Relocation
+from discovery.base.model import ChangeSet, InstanceRecord
+from discovery.base.naming import sites
+from discovery.base.traffic import placement
+from discovery.cluster.registry.agent_directory import AgentDirectory
+from discovery.cluster.registry.leader_loop import LeaderLoop
+from discovery.cluster.registry.service import Registry
+from discovery.cluster.store import Store
 
 ACTOR: Final = "locality"
 SLICE: Final = 250

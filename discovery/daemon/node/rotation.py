@@ -1,4 +1,4 @@
-"""Rotate the CA or the cluster secret: the leader takes the steps of :mod:`discovery.security.rotation_plan`.
+"""Rotate the CA or the cluster secret: the leader takes the steps of :mod:`discovery.base.credentials.rotation_plan`.
 
 A node obeys only the leader of its current term, one request at a time. Once it has reported to a new leader, no order
 of an earlier leader can change its files.
@@ -19,20 +19,37 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from discovery.access import join_token, trust
-from discovery.command import DropToken
-from discovery.consul import agent_membership
-from discovery.errors import Conflict, InvalidInput, NotApplied, NotFound, OutcomeUnknown, RegistryError, Unavailable
-from discovery.feed.frames import Sample
-from discovery.node.certificates import Certificates
-from discovery.node.keyrings import LINKS_MAX, CaKeyring, Keyring, Material, compute
-from discovery.raft.node import Raft
-from discovery.registry import audit
-from discovery.registry.clocks import cluster_time
-from discovery.registry.service import Registry
-from discovery.security import client_tls, rotation_plan
-from discovery.security.cert_reloader import CertReloader
-from discovery.security.rotation_plan import ACTIONS, NAMES, Credential, Progress, Report, Step, StepRequest, Waiting
+from discovery.base.access import join_token, trust
+from discovery.base.command import DropToken
+from discovery.base.credentials import client_tls, rotation_plan
+from discovery.base.credentials.cert_reloader import CertReloader
+from discovery.base.credentials.rotation_plan import (
+    ACTIONS,
+    NAMES,
+    Credential,
+    Progress,
+    Report,
+    Step,
+    StepRequest,
+    Waiting,
+)
+from discovery.base.errors import (
+    Conflict,
+    InvalidInput,
+    NotApplied,
+    NotFound,
+    OutcomeUnknown,
+    RegistryError,
+    Unavailable,
+)
+from discovery.cluster.catalog import agent_membership
+from discovery.cluster.feed.frames import Sample
+from discovery.cluster.raft.node import Raft
+from discovery.cluster.registry import audit
+from discovery.cluster.registry.clocks import cluster_time
+from discovery.cluster.registry.service import Registry
+from discovery.daemon.node.certificates import Certificates
+from discovery.daemon.node.keyrings import LINKS_MAX, CaKeyring, Keyring, Material, compute
 
 logger: Final = logging.getLogger(__name__)
 

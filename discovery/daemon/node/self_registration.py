@@ -14,15 +14,15 @@ import secrets
 from typing import TYPE_CHECKING, Final
 from urllib.parse import urlsplit
 
-from discovery.command import Deregister, Register, Written
-from discovery.config.addresses import parse_ip, split_address
-from discovery.errors import RegistryError
-from discovery.model import OWN_SERVICE, Instance, Port
-from discovery.registry.agent_directory import AgentDirectory
-from discovery.traffic import placement
+from discovery.base.command import Deregister, Register, Written
+from discovery.base.config.addresses import parse_ip, split_address
+from discovery.base.errors import RegistryError
+from discovery.base.model import OWN_SERVICE, Instance, Port
+from discovery.base.traffic import placement
+from discovery.cluster.registry.agent_directory import AgentDirectory
 
 if TYPE_CHECKING:  # an edge uses this module too, and has no registry
-    from discovery.registry.service import Registry
+    from discovery.cluster.registry.service import Registry
 
 logger: Final = logging.getLogger(__name__)
 

@@ -11,11 +11,11 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery.command import Batch, Guards, Put
-from discovery.registry.leader_loop import LeaderLoop
-from discovery.registry.service import Registry
-from discovery.reserved_keys import edge_keys
-from discovery.reserved_keys.agents import SETTINGS_KEY, stored_flags, stored_settings
+from discovery.base.command import Batch, Guards, Put
+from discovery.base.reserved_keys import edge_keys
+from discovery.base.reserved_keys.agents import SETTINGS_KEY, stored_flags, stored_settings
+from discovery.cluster.registry.leader_loop import LeaderLoop
+from discovery.cluster.registry.service import Registry
 
 logger: Final = logging.getLogger(__name__)
 

@@ -17,15 +17,15 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery.agent import transitions
-from discovery.agent.entries import Location, Name
-from discovery.agent.host import Host
-from discovery.agent.permission import Proof
-from discovery.agent.results import Source
-from discovery.agent.row import Row
-from discovery.agent.turns import Request
-from discovery.errors import NotApplied, RegistryError
-from discovery.traffic.health import CheckStatus
+from discovery.base.errors import NotApplied, RegistryError
+from discovery.base.traffic.health import CheckStatus
+from discovery.host.agent import transitions
+from discovery.host.agent.entries import Location, Name
+from discovery.host.agent.host import Host
+from discovery.host.agent.permission import Proof
+from discovery.host.agent.results import Source
+from discovery.host.agent.row import Row
+from discovery.host.agent.turns import Request
 
 RENEWAL_WAIT_S: Final = 1.0
 DELIVERY_WAIT_S: Final = 3.0

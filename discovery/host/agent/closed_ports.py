@@ -15,10 +15,10 @@ from typing import Final
 
 import msgspec
 
-from discovery.model import OWN_SERVICE, Instance, InstanceRecord, PortFinding, is_host_name
-from discovery.reserved_keys.agents import is_loopback
-from discovery.traffic.marks import port_finding
-from discovery.traffic.reach import CONTAINER_ID
+from discovery.base.model import OWN_SERVICE, Instance, InstanceRecord, PortFinding, is_host_name
+from discovery.base.reserved_keys.agents import is_loopback
+from discovery.base.traffic.marks import port_finding
+from discovery.base.traffic.reach import CONTAINER_ID
 
 Location = tuple[str, str, str]
 Endpoint = tuple[str, int]

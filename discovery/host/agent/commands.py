@@ -13,15 +13,15 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery import limits
-from discovery.agent import entries
-from discovery.agent.entries import Entry, Name
-from discovery.agent.results import NATIVE
-from discovery.agent.row import Row
-from discovery.command import Batch, Deregister, Register, SetStatus
-from discovery.model import Change, Instance, InstanceRecord, KeyRecord
-from discovery.store import Store
-from discovery.traffic import checked, holds, removals
+from discovery.base import limits
+from discovery.base.command import Batch, Deregister, Register, SetStatus
+from discovery.base.model import Change, Instance, InstanceRecord, KeyRecord
+from discovery.base.traffic import checked, holds, removals
+from discovery.cluster.store import Store
+from discovery.host.agent import entries
+from discovery.host.agent.entries import Entry, Name
+from discovery.host.agent.results import NATIVE
+from discovery.host.agent.row import Row
 
 InstanceCommand = Register | Deregister | SetStatus
 

@@ -9,14 +9,14 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from discovery.agent import decisions, entries, transitions
-from discovery.agent.entries import Correction, Name, Outcome
-from discovery.agent.host import Host
-from discovery.agent.permission import Credentials, Proof
-from discovery.agent.row import NEVER, Row, Situation
-from discovery.agent.transport import REFUSAL_RETRY_S, Transport, send_all
-from discovery.consul.fields import ConsulError
-from discovery.errors import ClientError, Forbidden, Unauthorized
+from discovery.base.errors import ClientError, Forbidden, Unauthorized
+from discovery.cluster.catalog.fields import ConsulError
+from discovery.host.agent import decisions, entries, transitions
+from discovery.host.agent.entries import Correction, Name, Outcome
+from discovery.host.agent.host import Host
+from discovery.host.agent.permission import Credentials, Proof
+from discovery.host.agent.row import NEVER, Row, Situation
+from discovery.host.agent.transport import REFUSAL_RETRY_S, Transport, send_all
 
 logger: Final = logging.getLogger(__name__)
 

@@ -7,13 +7,13 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from discovery.agent import entries, results
-from discovery.agent.entries import Correction, Entry, Location
-from discovery.agent.row import Row, Situation
-from discovery.agent.transitions import REPEAT_S
-from discovery.reserved_keys.consul_records import UNPROVEN, CheckRecord
-from discovery.store import Store
-from discovery.traffic import health, holds
+from discovery.base.reserved_keys.catalog_records import UNPROVEN, CheckRecord
+from discovery.base.traffic import health, holds
+from discovery.cluster.store import Store
+from discovery.host.agent import entries, results
+from discovery.host.agent.entries import Correction, Entry, Location
+from discovery.host.agent.row import Row, Situation
+from discovery.host.agent.transitions import REPEAT_S
 
 
 class Shown(NamedTuple):

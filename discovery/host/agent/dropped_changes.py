@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
-from discovery.agent.entries import Entry, Name
-from discovery.conditions import Condition
+from discovery.base.conditions import Condition
+from discovery.host.agent.entries import Entry, Name
 
 REPORTED_S: Final = 3600.0
 CHANGES_MAX: Final = 100

@@ -12,14 +12,14 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
-from discovery.command import Deregister
-from discovery.model import OWN_SERVICE, HoldKind, Instance, InstanceRecord
-from discovery.reserved_keys import consul_names, consul_records, core_keys
-from discovery.reserved_keys.agents import is_loopback
-from discovery.reserved_keys.consul_records import LIVENESS, MAINTENANCE, CheckRecord, ServiceRecord
-from discovery.store import Store
-from discovery.traffic.marks import unmarked
-from discovery.traffic.reach import CONTAINER_ID
+from discovery.base.command import Deregister
+from discovery.base.model import OWN_SERVICE, HoldKind, Instance, InstanceRecord
+from discovery.base.reserved_keys import catalog_names, catalog_records, core_keys
+from discovery.base.reserved_keys.agents import is_loopback
+from discovery.base.reserved_keys.catalog_records import LIVENESS, MAINTENANCE, CheckRecord, ServiceRecord
+from discovery.base.traffic.marks import unmarked
+from discovery.base.traffic.reach import CONTAINER_ID
+from discovery.cluster.store import Store
 
 Kind = Literal["service", "check", "instance"]
 Location = tuple[str, str, str]
@@ -133,10 +133,10 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
             check = self.checks[0]
             if check.kind == MAINTENANCE:
                 return True
-            return check.kind != LIVENESS and consul_records.is_maintained_by(check, agent)
+            return check.kind != LIVENESS and catalog_records.is_maintained_by(check, agent)
         spec = self.instance.spec
         if self.service is not None:
-            return spec.host == agent if self.service.node == consul_names.CLUSTER_NODE else self.service.local
+            return spec.host == agent if self.service.node == catalog_names.CLUSTER_NODE else self.service.local
         if spec.host != agent or spec.is_mirrored or spec.node or (spec.namespace, spec.service) == OWN_SERVICE:
             return False
         if spec.checks is not None and spec.checks.node != agent:
@@ -185,7 +185,7 @@ def location_of(spec: Instance) -> Location:
 def read(store: Store, agent: str, name: Name) -> Entry | None:
     """Return the stored entry that an agent's clients know by a name. It may belong to another host."""
     if name.kind == "check":
-        check = consul_records.check_by_id(store.key, agent, name.id)
+        check = catalog_records.check_by_id(store.key, agent, name.id)
         return None if check is None or check.label else Entry(checks=(check,))
     if name.kind == "instance":
         namespace, service, id = [*name.id.split("/", 2), "", ""][:3]
@@ -193,11 +193,11 @@ def read(store: Store, agent: str, name: Name) -> Entry | None:
         if record is None:
             return None
         return Entry(record, _own_ttl_ms(store, record.lease), probes_host=probes_host(store, agent, record.spec))
-    for node in (agent, consul_names.CLUSTER_NODE):
-        found = consul_records.service_by_id(store.key, consul_names.service_id_key(node, name.id))
+    for node in (agent, catalog_names.CLUSTER_NODE):
+        found = catalog_records.service_by_id(store.key, catalog_names.service_id_key(node, name.id))
         if found is None:
             continue
-        record = _registered(store, consul_names.NAMESPACE, found.label, consul_records.instance_of(found))
+        record = _registered(store, catalog_names.NAMESPACE, found.label, catalog_records.instance_of(found))
         if record is not None:
             return Entry(record, service=found, checks=checks_of(store, found.label, record.spec.id))
     return None
@@ -215,8 +215,8 @@ def read_file_check(store: Store, agent: str, name: Name) -> Entry | None:
     """Return a check from an agent's files as an entry of its own, even if it belongs to a service."""
     if name.kind != "check":
         return None
-    for node in (agent, consul_names.CLUSTER_NODE):
-        check = consul_records.check_by_id(store.key, node, name.id)
+    for node in (agent, catalog_names.CLUSTER_NODE):
+        check = catalog_records.check_by_id(store.key, node, name.id)
         if check is not None and check.file_agent == agent:
             return Entry(checks=(check,))
     return None
@@ -239,22 +239,22 @@ def probes_host(store: Store, agent: str, spec: Instance) -> bool:
         return False
     if spec.checks.local:
         return True
-    node = consul_records.find_node(store.key, agent)
+    node = catalog_records.find_node(store.key, agent)
     targets = {check.target or spec.addresses[check.place] for check in spec.checks.items if check.alias is None}
     return (node is not None and node.address in targets) or any(map(is_loopback, targets))
 
 
 def checks_of(store: Store, label: str, instance: str) -> tuple[CheckRecord, ...]:
     """Return the checks of an instance, or those of the node ``instance`` if ``label`` is empty."""
-    stored = store.keys(core_keys.key(consul_names.CHECKS, label, instance) + "/")
-    return tuple(check for key, value in stored if (check := consul_records.check_at(key, value)) is not None)
+    stored = store.keys(core_keys.key(catalog_names.CHECKS, label, instance) + "/")
+    return tuple(check for key, value in stored if (check := catalog_records.check_at(key, value)) is not None)
 
 
 def name_of(store: Store, spec: Instance) -> Name:
     """Return the name of a stored instance."""
-    if spec.namespace == consul_names.NAMESPACE:
-        stored = store.key(core_keys.key(consul_names.SERVICES, spec.service, spec.id))
-        service = None if stored is None else consul_records.service_at(spec.service, spec.id, stored)
+    if spec.namespace == catalog_names.NAMESPACE:
+        stored = store.key(core_keys.key(catalog_names.SERVICES, spec.service, spec.id))
+        service = None if stored is None else catalog_records.service_at(spec.service, spec.id, stored)
         if service is not None:
             return Name("service", service.id)
     return Name.of_instance(spec.namespace, spec.service, spec.id)
@@ -269,7 +269,7 @@ def candidates(store: Store, agent: str) -> Iterator[Name]:
 
 def check_subject(key: str) -> tuple[str, str, str]:
     """Return the label, the instance or node, and the ID in the key of a check."""
-    label, instance, id = [*core_keys.parts(key, consul_names.CHECKS), "", ""][:3]
+    label, instance, id = [*core_keys.parts(key, catalog_names.CHECKS), "", ""][:3]
     return label, instance, id
 
 

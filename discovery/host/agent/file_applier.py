@@ -14,18 +14,18 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery.agent import client_requests, transitions, versions
-from discovery.agent.entries import Entry, Name
-from discovery.agent.files import plan, registration
-from discovery.agent.files.model import Definition, Directory
-from discovery.agent.host import Host
-from discovery.agent.transport import REFUSAL_RETRY_S, Transport, send_all
-from discovery.checks.allowlist import Allowlist
-from discovery.checks.scripts import Scripts
-from discovery.conditions import Condition
-from discovery.consul.fields import ConsulError
-from discovery.errors import ClientError, ConfigError, NotApplied, OutcomeUnknown, Overloaded, RegistryError
-from discovery.system.tasks import wait_for_event
+from discovery.base.conditions import Condition
+from discovery.base.errors import ClientError, ConfigError, NotApplied, OutcomeUnknown, Overloaded, RegistryError
+from discovery.base.system.tasks import wait_for_event
+from discovery.cluster.catalog.checks.allowlist import Allowlist
+from discovery.cluster.catalog.fields import ConsulError
+from discovery.host.agent import client_requests, transitions, versions
+from discovery.host.agent.entries import Entry, Name
+from discovery.host.agent.files import plan, registration
+from discovery.host.agent.files.model import Definition, Directory
+from discovery.host.agent.host import Host
+from discovery.host.agent.transport import REFUSAL_RETRY_S, Transport, send_all
+from discovery.host.checks.scripts import Scripts
 
 logger: Final = logging.getLogger(__name__)
 

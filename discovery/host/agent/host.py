@@ -15,29 +15,29 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery import limits
-from discovery.agent import decisions, entries, transitions
-from discovery.agent.dropped_changes import DroppedChanges
-from discovery.agent.entries import Name
-from discovery.agent.proofs import Proofs
-from discovery.agent.publisher import Overrides, Publisher
-from discovery.agent.record import ABSENCE_S
-from discovery.agent.record_file import RecordFile
-from discovery.agent.row import Row, Situation
-from discovery.agent.saver import Saver
-from discovery.agent.slow_requests import SlowRequests
-from discovery.agent.turns import Turns
-from discovery.agent.view import HostView
-from discovery.checks.subjects import Declared, Key
-from discovery.conditions import Condition
-from discovery.errors import RegistryError
-from discovery.model import ChangeSet
-from discovery.registry.agent_directory import AgentDirectory
-from discovery.registry.served import ServedRegistry
-from discovery.reserved_keys import consul_records
-from discovery.reserved_keys.agents import AgentInfo, is_loopback
-from discovery.store import Store
-from discovery.traffic.health import CheckStatus
+from discovery.base import limits
+from discovery.base.conditions import Condition
+from discovery.base.errors import RegistryError
+from discovery.base.model import ChangeSet
+from discovery.base.reserved_keys import catalog_records
+from discovery.base.reserved_keys.agents import AgentInfo, is_loopback
+from discovery.base.traffic.health import CheckStatus
+from discovery.cluster.registry.agent_directory import AgentDirectory
+from discovery.cluster.registry.served import ServedRegistry
+from discovery.cluster.store import Store
+from discovery.host.agent import decisions, entries, transitions
+from discovery.host.agent.dropped_changes import DroppedChanges
+from discovery.host.agent.entries import Name
+from discovery.host.agent.proofs import Proofs
+from discovery.host.agent.publisher import Overrides, Publisher
+from discovery.host.agent.record import ABSENCE_S
+from discovery.host.agent.record_file import RecordFile
+from discovery.host.agent.row import Row, Situation
+from discovery.host.agent.saver import Saver
+from discovery.host.agent.slow_requests import SlowRequests
+from discovery.host.agent.turns import Turns
+from discovery.host.agent.view import HostView
+from discovery.host.checks.subjects import Declared, Key
 
 logger: Final = logging.getLogger(__name__)
 
@@ -144,7 +144,7 @@ class Host:
     @property
     def is_registered(self) -> bool:
         """Whether the store has this agent. If not, it can declare only a stop or a status."""
-        return consul_records.find_node(self.store.key, self.record.agent) is not None
+        return catalog_records.find_node(self.store.key, self.record.agent) is not None
 
     def has_addresses(self, row: Row, agent_address: str) -> bool:
         """Return whether each address that a declared entry adds is on this host."""

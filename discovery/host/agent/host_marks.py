@@ -10,11 +10,11 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from discovery.agent import entries
-from discovery.agent.entries import Location
-from discovery.model import ChangeSet, InstanceRecord, PortFinding
-from discovery.store import Store
-from discovery.traffic import marks
+from discovery.base.model import ChangeSet, InstanceRecord, PortFinding
+from discovery.base.traffic import marks
+from discovery.cluster.store import Store
+from discovery.host.agent import entries
+from discovery.host.agent.entries import Location
 
 
 class HostMarks(NamedTuple):

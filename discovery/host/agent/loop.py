@@ -12,9 +12,8 @@ import logging
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple, Protocol
 
-from discovery.agent.reconciler import Reconciler
-from discovery.conditions import Condition
-from discovery.errors import (
+from discovery.base.conditions import Condition
+from discovery.base.errors import (
     ClientError,
     Forbidden,
     HostRemoved,
@@ -23,7 +22,7 @@ from discovery.errors import (
     RegistryError,
     Unauthorized,
 )
-from discovery.reserved_keys.agents import (
+from discovery.base.reserved_keys.agents import (
     COPIED_ID,
     DUPLICATE_REMEDY,
     HEARTBEAT_S,
@@ -31,8 +30,9 @@ from discovery.reserved_keys.agents import (
     TAKEN_NAME,
     AgentInfo,
 )
-from discovery.retry.backoff import retry_delay_s
-from discovery.system.tasks import wait_for_event
+from discovery.base.retry.backoff import retry_delay_s
+from discovery.base.system.tasks import wait_for_event
+from discovery.host.agent.reconciler import Reconciler
 
 logger: Final = logging.getLogger(__name__)
 

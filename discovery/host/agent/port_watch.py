@@ -1,8 +1,8 @@
 """Watch the listening ports of the host's instances, and keep their marks in the registry up to date.
 
-:mod:`.closed_ports` and :mod:`discovery.checks.accept_queues` make the decisions, and the container tracker reports
-those for containers. Each round compares them with the stored marks, so a request that is lost or late is corrected by
-the next one.
+:mod:`.closed_ports` and :mod:`discovery.host.checks.accept_queues` make the decisions, and the container tracker
+reports those for containers. Each round compares them with the stored marks, so a request that is lost or late is
+corrected by the next one.
 """
 
 from __future__ import annotations
@@ -13,20 +13,20 @@ import math
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from typing import Final
 
-from discovery import limits
-from discovery.agent.closed_ports import ClosedPorts, Endpoint, is_watchable
-from discovery.agent.entries import Location, location_of
-from discovery.agent.host import Host
-from discovery.checks.accept_queues import AcceptQueues
-from discovery.command import PortState
-from discovery.conditions import Condition
-from discovery.errors import RegistryError
-from discovery.model import ChangeSet, InstanceRecord, PortFinding
-from discovery.registry.served import ServedRegistry
-from discovery.reserved_keys.agents import stored_settings
-from discovery.system import listeners, netlink
-from discovery.system.tasks import wait_for_event
-from discovery.traffic.marks import REASONS, host_of
+from discovery.base import limits
+from discovery.base.command import PortState
+from discovery.base.conditions import Condition
+from discovery.base.errors import RegistryError
+from discovery.base.model import ChangeSet, InstanceRecord, PortFinding
+from discovery.base.reserved_keys.agents import stored_settings
+from discovery.base.system import listeners, netlink
+from discovery.base.system.tasks import wait_for_event
+from discovery.base.traffic.marks import REASONS, host_of
+from discovery.cluster.registry.served import ServedRegistry
+from discovery.host.agent.closed_ports import ClosedPorts, Endpoint, is_watchable
+from discovery.host.agent.entries import Location, location_of
+from discovery.host.agent.host import Host
+from discovery.host.checks.accept_queues import AcceptQueues
 
 logger: Final = logging.getLogger(__name__)
 

@@ -14,12 +14,12 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 from weakref import WeakValueDictionary
 
-from discovery.access import acl, token_lifecycle
-from discovery.agent.permission import OPEN, OWN, Proof
-from discovery.errors import ClientError, Forbidden
-from discovery.model import Token
-from discovery.registry.token_index import TokenIndex, token_of_voucher
-from discovery.store import Store
+from discovery.base.access import acl, token_lifecycle
+from discovery.base.errors import ClientError, Forbidden
+from discovery.base.model import Token
+from discovery.cluster.registry.token_index import TokenIndex, token_of_voucher
+from discovery.cluster.store import Store
+from discovery.host.agent.permission import OPEN, OWN, Proof
 
 RECENT_VOUCHERS_MAX: Final = 256
 

@@ -9,20 +9,20 @@ from typing import Final, Protocol
 
 from msgspec.structs import replace
 
-from discovery.agent import decisions, entries, results
-from discovery.agent.entries import Entry, Location, Name
-from discovery.agent.host_marks import HostMarks
-from discovery.agent.record import HostRecord
-from discovery.agent.row import Row, Situation
-from discovery.agent.view import HostView
-from discovery.checks.results import ConsulCheck
-from discovery.checks.subjects import Declared, Key, consul_key
-from discovery.consul import check_definition
-from discovery.model import ChangeSet, Instance, InstanceRecord, PortFinding
-from discovery.reserved_keys.consul_records import CheckRecord
-from discovery.store import Store
-from discovery.traffic import marks
-from discovery.traffic.hosts import UNDELIVERED
+from discovery.base.model import ChangeSet, Instance, InstanceRecord, PortFinding
+from discovery.base.reserved_keys.catalog_records import CheckRecord
+from discovery.base.traffic import marks
+from discovery.base.traffic.hosts import UNDELIVERED
+from discovery.cluster.catalog import check_definition
+from discovery.cluster.catalog.checks.results import ConsulCheck
+from discovery.cluster.store import Store
+from discovery.host.agent import decisions, entries, results
+from discovery.host.agent.entries import Entry, Location, Name
+from discovery.host.agent.host_marks import HostMarks
+from discovery.host.agent.record import HostRecord
+from discovery.host.agent.row import Row, Situation
+from discovery.host.agent.view import HostView
+from discovery.host.checks.subjects import Declared, Key, consul_key
 
 DELAY_S_PER_100_ENTRIES: Final = 0.01
 """Publishing compares all that is shown. This keeps its share of the CPU constant while many entries return."""

@@ -8,15 +8,15 @@ import math
 from collections.abc import Callable
 from typing import Final
 
-from discovery.agent.corrector import Corrector
-from discovery.agent.file_applier import FileApplier
-from discovery.agent.files.model import Directory
-from discovery.agent.host import Host
-from discovery.agent.transport import Transport
-from discovery.checks.allowlist import Allowlist
-from discovery.checks.scripts import Scripts
-from discovery.errors import RegistryError
-from discovery.system.tasks import wait_for_event
+from discovery.base.errors import RegistryError
+from discovery.base.system.tasks import wait_for_event
+from discovery.cluster.catalog.checks.allowlist import Allowlist
+from discovery.host.agent.corrector import Corrector
+from discovery.host.agent.file_applier import FileApplier
+from discovery.host.agent.files.model import Directory
+from discovery.host.agent.host import Host
+from discovery.host.agent.transport import Transport
+from discovery.host.checks.scripts import Scripts
 
 logger: Final = logging.getLogger(__name__)
 

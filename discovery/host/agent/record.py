@@ -20,18 +20,18 @@ from typing import Final, Literal
 import msgspec
 from msgspec.structs import replace
 
-from discovery import limits
-from discovery.agent import entries, results, transitions
-from discovery.agent.entries import Location, Name
-from discovery.agent.permission import Proof
-from discovery.agent.results import NATIVE
-from discovery.agent.row import FOREVER, NEVER, Row, Situation
-from discovery.checks.subjects import Key, consul_key
-from discovery.model import Change, ChangeSet, InstanceRecord
-from discovery.reserved_keys import agents, consul_names, consul_records, core_keys
-from discovery.reserved_keys.consul_records import LIVENESS, CheckRecord
-from discovery.store import Store
-from discovery.traffic.health import CheckStatus
+from discovery.base import limits
+from discovery.base.model import Change, ChangeSet, InstanceRecord
+from discovery.base.reserved_keys import agents, catalog_names, catalog_records, core_keys
+from discovery.base.reserved_keys.catalog_records import LIVENESS, CheckRecord
+from discovery.base.traffic.health import CheckStatus
+from discovery.cluster.store import Store
+from discovery.host.agent import entries, results, transitions
+from discovery.host.agent.entries import Location, Name
+from discovery.host.agent.permission import Proof
+from discovery.host.agent.results import NATIVE
+from discovery.host.agent.row import FOREVER, NEVER, Row, Situation
+from discovery.host.checks.subjects import Key, consul_key
 
 ABSENCE_S: Final = agents.TTL_MS / 1000 - agents.HEARTBEAT_S
 """After a longer pause or stop, the agent's lease may have expired, so its earlier check results no longer count."""
@@ -57,7 +57,7 @@ class HostRecord:
     """The rows of one agent's host. Change them only with :meth:`put`.
 
     Args:
-        id, boot: as in :class:`discovery.reserved_keys.agents.AgentInfo`.
+        id, boot: as in :class:`discovery.base.reserved_keys.agents.AgentInfo`.
         or_default: as in :class:`.row.Situation`.
 
     Attributes:
@@ -210,7 +210,7 @@ class HostRecord:
         A live registration does not count if it is that of another host with this name, or from before a reboot.
         """
         node_key, liveness_key = self._own_keys
-        node = consul_records.node_named(self.agent, store.key(node_key))
+        node = catalog_records.node_named(self.agent, store.key(node_key))
         is_this_boot = node is not None and (node.record, node.boot) == (self.id, self.boot)
         return is_this_boot and store.key(liveness_key) is not None
 
@@ -308,7 +308,7 @@ class HostRecord:
     def _review_agent(self, store: Store, now: float) -> None:
         """Lose contact if the store no longer shows this agent alive."""
         node_key, liveness_key = self._own_keys
-        node = consul_records.node_named(self.agent, store.key(node_key))
+        node = catalog_records.node_named(self.agent, store.key(node_key))
         if node is None or (node.record, _joined(store, self.agent)) != (self.id, self._joined):
             self._is_following = False  # the entries under this name may now be another host's
         if not self._is_following or store.key(liveness_key) is None:
@@ -323,15 +323,15 @@ class HostRecord:
                 yield known
             elif isinstance(record, InstanceRecord) and record.spec.agent == self.agent:
                 yield entries.name_of(store, record.spec)
-        elif change.name.startswith(consul_names.CHECKS):
+        elif change.name.startswith(catalog_names.CHECKS):
             label, instance, id = entries.check_subject(change.name)
             if (label, instance) == ("", self.agent):
                 yield Name("check", id)
-            elif known := index.get((consul_names.NAMESPACE, label, instance)):
+            elif known := index.get((catalog_names.NAMESPACE, label, instance)):
                 yield known
-        elif change.name.startswith(consul_names.SERVICES):
-            label, _, instance = change.name.removeprefix(consul_names.SERVICES).partition("/")
-            stored = store.instance(consul_names.NAMESPACE, label, instance)
+        elif change.name.startswith(catalog_names.SERVICES):
+            label, _, instance = change.name.removeprefix(catalog_names.SERVICES).partition("/")
+            stored = store.instance(catalog_names.NAMESPACE, label, instance)
             if stored is not None and stored.spec.agent == self.agent:
                 yield entries.name_of(store, stored.spec)
         if known := index.get(getattr(record, "lease", 0)):  # the lease may now be shared
@@ -420,8 +420,8 @@ class HostRecord:
         for name, row in self.unsettled.items():
             if name.kind == "check" and row.entry is not None:
                 [checks[name.id]] = results.checks_with(row.entry, row.results)
-        if consul_records.has_failed(stored):
-            return [*checks.values(), consul_records.liveness_check(self.agent, alive=True)]
+        if catalog_records.has_failed(stored):
+            return [*checks.values(), catalog_records.liveness_check(self.agent, alive=True)]
         return list(checks.values())
 
 
@@ -434,7 +434,7 @@ def _include(table: dict[Name, Row], row: Row, is_included: bool) -> None:
 
 def _joined(store: Store, agent: str) -> int:
     """Return the revision at which an agent was added to the registry, or 0 if the registry does not have it."""
-    check = store.key(core_keys.key(consul_names.CHECKS, "", agent, agents.LIVENESS_CHECK))
+    check = store.key(core_keys.key(catalog_names.CHECKS, "", agent, agents.LIVENESS_CHECK))
     return 0 if check is None else check.create_revision
 
 
@@ -449,6 +449,6 @@ def _check_key(row: Row, id: str) -> Key:
     assert row.copy is not None
     for check in row.copy.checks:
         if check.id == id:
-            return consul_key(consul_records.key_of(check))
+            return consul_key(catalog_records.key_of(check))
     assert row.location is not None
     return row.location

@@ -17,11 +17,11 @@ from typing import Final, Literal
 
 import msgspec
 
-from discovery.agent import record_format_1
-from discovery.agent.proofs import Proofs
-from discovery.agent.record import Contents, HostRecord
-from discovery.store import Store
-from discovery.system import atomic_file
+from discovery.base.system import atomic_file
+from discovery.cluster.store import Store
+from discovery.host.agent import record_format_1
+from discovery.host.agent.proofs import Proofs
+from discovery.host.agent.record import Contents, HostRecord
 
 logger: Final = logging.getLogger(__name__)
 

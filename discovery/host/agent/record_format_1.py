@@ -8,13 +8,13 @@ from typing import Literal
 import msgspec
 from msgspec.structs import replace
 
-from discovery.agent import results
-from discovery.agent.entries import Entry, Location, Name
-from discovery.agent.permission import OPEN, OWN, Proof
-from discovery.agent.record import Contents
-from discovery.agent.results import Result
-from discovery.agent.row import Row
-from discovery.command import Deregister
+from discovery.base.command import Deregister
+from discovery.host.agent import results
+from discovery.host.agent.entries import Entry, Location, Name
+from discovery.host.agent.permission import OPEN, OWN, Proof
+from discovery.host.agent.record import Contents
+from discovery.host.agent.results import Result
+from discovery.host.agent.row import Row
 
 
 class _Item(msgspec.Struct):

@@ -8,11 +8,11 @@ from typing import Final, Literal
 import msgspec
 from msgspec.structs import replace
 
-from discovery.agent.entries import Entry
-from discovery.reserved_keys import consul_records
-from discovery.reserved_keys.consul_records import EXPIRED, UNPROVEN, CheckRecord
-from discovery.traffic import health, holds
-from discovery.traffic.health import CheckStatus
+from discovery.base.reserved_keys import catalog_records
+from discovery.base.reserved_keys.catalog_records import EXPIRED, UNPROVEN, CheckRecord
+from discovery.base.traffic import health, holds
+from discovery.base.traffic.health import CheckStatus
+from discovery.host.agent.entries import Entry
 
 NATIVE: Final = ""
 """The check ID for an instance of ``/api/v1``. The store has one result for all its checks, and so has the host."""
@@ -68,7 +68,7 @@ def of(entry: Entry, agent: str, now: float, source: Source = "store") -> Result
         return {NATIVE: Result(status, "", source, now, stored=status, revision=record.mod_revision, heard_s=heard_s)}
     found = {}
     for check in entry.checks:
-        if consul_records.is_maintained_by(check, agent):
+        if catalog_records.is_maintained_by(check, agent):
             ttl_s = check.ttl_ms / 1000 if check.kind == "ttl" else 0.0
             found[check.id] = Result(
                 check.status, check.output, source, now, ttl_s, check.status, check.modify, heard_s=heard_s
@@ -136,7 +136,7 @@ def applied(entry: Entry, results: Results, node_checks: Sequence[CheckRecord] =
         status, warning = health.state([results[NATIVE].status], hold=health.hold_of(spec.status))
     else:
         counted = [*checks, *(node_checks if service.local else ())]
-        status, warning = consul_records.state_of(counted, draining=spec.status == "draining")
+        status, warning = catalog_records.state_of(counted, draining=spec.status == "draining")
         spec = replace(spec, weight=service.warning if warning else service.passing)
     spec = holds.with_holds_of(replace(spec, status=status, warning=warning), record.spec)
     return replace(entry, instance=replace(record, spec=spec), checks=checks)

@@ -12,11 +12,11 @@ from typing import Final, Literal
 
 import msgspec
 
-from discovery.agent.entries import Entry, Location, Name
-from discovery.agent.permission import NO_PROOF, Proof
-from discovery.agent.results import Results
-from discovery.command import Deregister
-from discovery.store import Store
+from discovery.base.command import Deregister
+from discovery.cluster.store import Store
+from discovery.host.agent.entries import Entry, Location, Name
+from discovery.host.agent.permission import NO_PROOF, Proof
+from discovery.host.agent.results import Results
 
 NEVER: Final = -1e18
 FOREVER: Final = 1e18

@@ -7,11 +7,11 @@ import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from typing import Final
 
-from discovery.agent.record import HostRecord
-from discovery.agent.record_file import RecordFile
-from discovery.conditions import Condition, unsaved
-from discovery.errors import OutcomeUnknown
-from discovery.system.tasks import wait_for_event
+from discovery.base.conditions import Condition, unsaved
+from discovery.base.errors import OutcomeUnknown
+from discovery.base.system.tasks import wait_for_event
+from discovery.host.agent.record import HostRecord
+from discovery.host.agent.record_file import RecordFile
 
 SAVE_INTERVAL_S: Final = 2.0
 SAVE_PAUSE_S: Final = 0.25

@@ -6,14 +6,14 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
 
-from discovery.agent.files.source import Source
-from discovery.agent.host import Host
-from discovery.agent.reconciler import Reconciler
-from discovery.agent.transport import Transport
-from discovery.checks.runner import Runner
-from discovery.config.schema import Config
-from discovery.system import file_changes
-from discovery.system.tasks import BackgroundTasks
+from discovery.base.config.schema import Config
+from discovery.base.system import file_changes
+from discovery.base.system.tasks import BackgroundTasks
+from discovery.host.agent.files.source import Source
+from discovery.host.agent.host import Host
+from discovery.host.agent.reconciler import Reconciler
+from discovery.host.agent.transport import Transport
+from discovery.host.checks.runner import Runner
 
 
 class LocalServices:

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from contextvars import copy_context
 from typing import Final
 
-from discovery.errors import OutcomeUnknown, RegistryError
+from discovery.base.errors import OutcomeUnknown, RegistryError
 
 SLOW_S: Final = 0.1
 """How long the host's view waits for the registry to remove a container. An outage takes seconds to notice."""

@@ -56,15 +56,15 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery.agent import entries, results, versions
-from discovery.agent.entries import Correction, Entry, Outcome
-from discovery.agent.permission import NO_PROOF, Proof
-from discovery.agent.results import NATIVE, Result, Results, Source
-from discovery.agent.row import FOREVER, NEVER, Row, Situation
-from discovery.command import Deregister
-from discovery.reserved_keys.consul_records import EXPIRED, UNPROVEN, CheckRecord
-from discovery.store.tables.departures import INVOLUNTARY
-from discovery.traffic.health import CheckStatus
+from discovery.base.command import Deregister
+from discovery.base.reserved_keys.catalog_records import EXPIRED, UNPROVEN, CheckRecord
+from discovery.base.traffic.health import CheckStatus
+from discovery.cluster.store.tables.departures import INVOLUNTARY
+from discovery.host.agent import entries, results, versions
+from discovery.host.agent.entries import Correction, Entry, Outcome
+from discovery.host.agent.permission import NO_PROOF, Proof
+from discovery.host.agent.results import NATIVE, Result, Results, Source
+from discovery.host.agent.row import FOREVER, NEVER, Row, Situation
 
 SETTLE_S: Final = 15.0
 """How long after contact or an entry returns the host's DNS may prefer its own check results to the registry's."""

@@ -7,10 +7,10 @@ import itertools
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Final, Protocol
 
-from discovery.agent.entries import Correction, Name, Outcome
-from discovery.agent.files.model import Definition
-from discovery.reserved_keys.agents import AgentInfo
-from discovery.store import Store
+from discovery.base.reserved_keys.agents import AgentInfo
+from discovery.cluster.store import Store
+from discovery.host.agent.entries import Correction, Name, Outcome
+from discovery.host.agent.files.model import Definition
 
 CONCURRENT_WRITES_MAX: Final = 16
 REFUSAL_RETRY_S: Final = 10.0

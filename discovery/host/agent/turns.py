@@ -9,7 +9,7 @@ from typing import Final
 
 import msgspec
 
-from discovery.agent.entries import Name
+from discovery.host.agent.entries import Name
 
 
 class Request(msgspec.Struct):

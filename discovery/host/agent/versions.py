@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from discovery.agent.entries import Entry
-from discovery.model import Instance
-from discovery.reserved_keys import consul_records
-from discovery.store import Store
-from discovery.traffic import health, holds
+from discovery.base.model import Instance
+from discovery.base.reserved_keys import catalog_records
+from discovery.base.traffic import health, holds
+from discovery.cluster.store import Store
+from discovery.host.agent.entries import Entry
 
 
 def has_same_target(one: Entry, other: Entry) -> bool:
@@ -41,7 +41,7 @@ def _spec(entry: Entry) -> Instance:
 
 def _definition(entry: Entry) -> object:
     spec = _spec(entry)
-    checks = {check.id: check.definition for check in entry.checks if not consul_records.is_operator_check(check)}
+    checks = {check.id: check.definition for check in entry.checks if not catalog_records.is_operator_check(check)}
     return spec.addresses, spec.ports, spec.tags, spec.meta, entry.service, checks
 
 

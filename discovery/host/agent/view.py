@@ -18,15 +18,15 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from discovery.agent import entries
-from discovery.agent.entries import Entry, Location
-from discovery.mappings import changed_keys
-from discovery.model import Change, ChangeSet, Instance, InstanceRecord, KeyRecord
-from discovery.registry.served import ServedRegistry
-from discovery.reserved_keys import consul_names, consul_records, core_keys
-from discovery.reserved_keys.consul_records import CheckRecord
-from discovery.store import Store
-from discovery.store.layered import VIEW_REASON
+from discovery.base.mappings import changed_keys
+from discovery.base.model import Change, ChangeSet, Instance, InstanceRecord, KeyRecord
+from discovery.base.reserved_keys import catalog_names, catalog_records, core_keys
+from discovery.base.reserved_keys.catalog_records import CheckRecord
+from discovery.cluster.registry.served import ServedRegistry
+from discovery.cluster.store import Store
+from discovery.cluster.store.layered import VIEW_REASON
+from discovery.host.agent import entries
+from discovery.host.agent.entries import Entry, Location
 
 FORMER_MAX: Final = 4096
 """The number of instances of which the view remembers that they differed from the store."""
@@ -259,10 +259,10 @@ class HostView:
 
 def _subject(change: Change) -> tuple[str, ...]:
     """Return the location of the instance that a change concerns. The result is no location if there is none."""
-    for prefix in (consul_names.SERVICES, consul_names.CHECKS):  # the keys that `_key_changes` reads
+    for prefix in (catalog_names.SERVICES, catalog_names.CHECKS):  # the keys that `_key_changes` reads
         if change.name.startswith(prefix):
             label_and_id = core_keys.parts(change.name, prefix)[:2]
-            return consul_names.NAMESPACE, *label_and_id
+            return catalog_names.NAMESPACE, *label_and_id
     return change.namespace, change.service, change.name
 
 
@@ -286,36 +286,36 @@ def _spec(record: InstanceRecord | None) -> Instance | None:
 def _key_changes(store: Store, location: Location, entry: Entry) -> Iterator[Change]:
     """Yield the changes to the keys in which the Consul API keeps a service and its checks."""
     namespace, label, id = location
-    if namespace != consul_names.NAMESPACE:
+    if namespace != catalog_names.NAMESPACE:
         return
-    key = core_keys.key(consul_names.SERVICES, label, id)
-    stored = consul_records.service_at(label, id, store.key(key))
+    key = core_keys.key(catalog_names.SERVICES, label, id)
+    stored = catalog_records.service_at(label, id, store.key(key))
     service = entry.service
     if service is None and stored is None:
         return
     if service is None:
         yield _delete(key)  # readers skip the keys that still point to it
     elif service != stored:
-        id_key = consul_names.service_id_key(service.node, service.id)
-        yield _put(key, consul_records.encode(service), entry.created)
-        yield _put(id_key, consul_records.service_pointer(service), entry.created)
+        id_key = catalog_names.service_id_key(service.node, service.id)
+        yield _put(key, catalog_records.encode(service), entry.created)
+        yield _put(id_key, catalog_records.service_pointer(service), entry.created)
 
     kept = {check.id for check in entry.checks}
     for check in entries.checks_of(store, label, id):
         if check.id not in kept:
-            yield _delete(consul_records.key_of(check))
+            yield _delete(catalog_records.key_of(check))
     yield from _check_changes(store, entry.checks)
 
 
 def _check_changes(store: Store, checks: Sequence[CheckRecord]) -> Iterator[Change]:
     for check in checks:
-        key = consul_records.key_of(check)
-        stored = consul_records.check_at(key, store.key(key))
+        key = catalog_records.key_of(check)
+        stored = catalog_records.check_at(key, store.key(key))
         if stored is not None and stored == replace(check, output=stored.output):
             continue  # as in the store, a new output alone wakes nobody
-        yield _put(key, consul_records.encode(check), check.modify)
-        yield _put(core_keys.key(consul_names.CHECK_IDS, check.node, check.id), key.encode(), check.modify)
-        yield _delete(core_keys.key(consul_names.OUTPUTS, check.label, check.instance, check.id))
+        yield _put(key, catalog_records.encode(check), check.modify)
+        yield _put(core_keys.key(catalog_names.CHECK_IDS, check.node, check.id), key.encode(), check.modify)
+        yield _delete(core_keys.key(catalog_names.OUTPUTS, check.label, check.instance, check.id))
 
 
 def _put(key: str, value: bytes, revision: int) -> Change:

@@ -5,17 +5,17 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from discovery.checks import live_nodes, outputs
-from discovery.checks.allowlist import Allowlist, Privileges
-from discovery.checks.probes import Prober
-from discovery.checks.results import Outcome
-from discovery.checks.scheduler import Probe
-from discovery.checks.scripts import Scripts
-from discovery.checks.subjects import CheckedConsul
-from discovery.model import Checks, is_host_name
-from discovery.reserved_keys.agents import stored_settings
-from discovery.store import Store
-from discovery.system import resources
+from discovery.base.model import Checks, is_host_name
+from discovery.base.reserved_keys.agents import stored_settings
+from discovery.base.system import resources
+from discovery.cluster.catalog.checks.allowlist import Allowlist, Privileges
+from discovery.cluster.catalog.checks.results import Outcome
+from discovery.cluster.store import Store
+from discovery.host.checks import live_nodes, outputs
+from discovery.host.checks.probes import Prober
+from discovery.host.checks.scheduler import Probe
+from discovery.host.checks.scripts import Scripts
+from discovery.host.checks.subjects import CheckedConsul
 
 
 class Evaluator:

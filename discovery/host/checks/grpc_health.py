@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from discovery import limits
+from discovery.base import limits
 
 if TYPE_CHECKING:
     from h2.connection import H2Connection

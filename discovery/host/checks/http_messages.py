@@ -9,8 +9,8 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from discovery import limits
-from discovery.model import Check
+from discovery.base import limits
+from discovery.base.model import Check
 
 _STATUS_LINE: Final = re.compile(rb"HTTP/[0-9](?:\.[0-9])? +([1-5][0-9]{2})(?!\S)")  # RFC 9112 section 4
 _HEAD_END: Final = re.compile(rb"\n\r?\n")

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from typing import Final, cast
 
-from discovery.checks.http_messages import ResponseParser
+from discovery.host.checks.http_messages import ResponseParser
 
 DRAIN_S: Final = 0.5
 """How long a probe waits for the rest of a response once it has the result."""

@@ -13,14 +13,14 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from discovery.lease.leadership import retrieve_exception
-from discovery.registry.leader_loop import LeaderLoop
-from discovery.reserved_keys import agents, core_keys
-from discovery.store import Store
-from discovery.store.tables import agent_records
+from discovery.base.reserved_keys import agents, core_keys
+from discovery.cluster.lease.leadership import retrieve_exception
+from discovery.cluster.registry.leader_loop import LeaderLoop
+from discovery.cluster.store import Store
+from discovery.cluster.store.tables import agent_records
 
 if TYPE_CHECKING:  # an edge uses this module too, and has no Raft
-    from discovery.registry.service import Registry
+    from discovery.cluster.registry.service import Registry
 
 # The RPC kind is sent between nodes of different versions and must not change.
 KIND: Final = "living"

@@ -8,11 +8,11 @@ from __future__ import annotations
 from http import HTTPStatus
 from typing import Final
 
-from discovery.checks import urls
-from discovery.checks.redaction import public_url
-from discovery.checks.results import OUTPUT_CHARS_MAX, Outcome, ProbeResult
-from discovery.model import Check
-from discovery.syntax import inputs
+from discovery.base.model import Check
+from discovery.base.syntax import inputs
+from discovery.cluster.catalog.checks import urls
+from discovery.cluster.catalog.checks.redaction import public_url
+from discovery.cluster.catalog.checks.results import OUTPUT_CHARS_MAX, Outcome, ProbeResult
 
 TARGET_CHARS_MAX: Final = 200
 _PHRASES: Final = {status.value: status.phrase for status in HTTPStatus}

@@ -16,15 +16,16 @@ from ipaddress import ip_address
 from typing import Any, Final
 
 from discovery import __version__
-from discovery.checks import grpc_health, urls
-from discovery.checks.allowlist import NO_PRIVILEGES, Allowlist, Privileges
-from discovery.checks.http_messages import encode_request
-from discovery.checks.http_probe import HttpProbe
-from discovery.checks.resolver import Resolver
-from discovery.checks.results import ProbeResult
-from discovery.model import Check
-from discovery.system import resources
-from discovery.validation import health_rules
+from discovery.base.model import Check
+from discovery.base.system import resources
+from discovery.base.validation import health_rules
+from discovery.cluster.catalog.checks import urls
+from discovery.cluster.catalog.checks.allowlist import NO_PRIVILEGES, Allowlist, Privileges
+from discovery.cluster.catalog.checks.results import ProbeResult
+from discovery.host.checks import grpc_health
+from discovery.host.checks.http_messages import encode_request
+from discovery.host.checks.http_probe import HttpProbe
+from discovery.host.checks.resolver import Resolver
 
 REFUSED: Final = "connection refused"
 INVALID_RESPONSE: Final = "invalid response"

@@ -15,9 +15,9 @@ from collections import OrderedDict
 from collections.abc import Callable
 from typing import Final
 
-from discovery.checks.allowlist import LOOPBACK_ADDRESSES, is_localhost
-from discovery.model import is_host_name
-from discovery.system.resources import Shortage, raise_if_shortage
+from discovery.base.model import is_host_name
+from discovery.base.system.resources import Shortage, raise_if_shortage
+from discovery.cluster.catalog.checks.allowlist import LOOPBACK_ADDRESSES, is_localhost
 
 LOOKUPS_MAX: Final = 32
 CACHE_NAMES_MAX: Final = 4_096

@@ -15,25 +15,25 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 import msgspec
 
-from discovery import limits
-from discovery.checks.allowlist import Allowlist
-from discovery.checks.evaluator import Evaluator
-from discovery.checks.live_nodes import LiveEdges, LiveNodes
-from discovery.checks.results import ConsulCheck, Outcome, Report, Status
-from discovery.checks.scheduler import Probe, Scheduler
-from discovery.checks.scripts import Scripts
-from discovery.checks.subjects import CheckedConsul, CheckedInstance, Declared, Key, consul_key
-from discovery.errors import RegistryError
-from discovery.feed.frames import Sample
-from discovery.model import CHECK_TYPES, ChangeSet, InstanceRecord
-from discovery.registry.served import ServedRegistry
-from discovery.registry.waiters import ChangeNotifier
-from discovery.store import Store
-from discovery.system import resources
-from discovery.system.tasks import BackgroundTasks, wait_for_event
+from discovery.base import limits
+from discovery.base.errors import RegistryError
+from discovery.base.model import CHECK_TYPES, ChangeSet, InstanceRecord
+from discovery.base.system import resources
+from discovery.base.system.tasks import BackgroundTasks, wait_for_event
+from discovery.cluster.catalog.checks.allowlist import Allowlist
+from discovery.cluster.catalog.checks.results import ConsulCheck, Outcome, Report, Status
+from discovery.cluster.feed.frames import Sample
+from discovery.cluster.registry.served import ServedRegistry
+from discovery.cluster.registry.waiters import ChangeNotifier
+from discovery.cluster.store import Store
+from discovery.host.checks.evaluator import Evaluator
+from discovery.host.checks.live_nodes import LiveEdges, LiveNodes
+from discovery.host.checks.scheduler import Probe, Scheduler
+from discovery.host.checks.scripts import Scripts
+from discovery.host.checks.subjects import CheckedConsul, CheckedInstance, Declared, Key, consul_key
 
 if TYPE_CHECKING:  # an edge uses this module too, and has no Raft
-    from discovery.registry.service import Registry
+    from discovery.cluster.registry.service import Registry
 
 logger: Final = logging.getLogger(__name__)
 

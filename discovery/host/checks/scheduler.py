@@ -14,11 +14,21 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from discovery import limits
-from discovery.checks.assignment import assigned_node, first_probe_s, next_probe_s
-from discovery.checks.concurrency import ProbeLimiter
-from discovery.checks.results import OUTPUT_CHARS_MAX, ConsulCheck, ConsulResult, Outcome, Renewal, Report, Status
-from discovery.checks.subjects import (
+from discovery.base import limits
+from discovery.base.model import Check, InstanceRecord, Verdict
+from discovery.base.traffic.health import hold_of
+from discovery.cluster.catalog.checks.results import (
+    OUTPUT_CHARS_MAX,
+    ConsulCheck,
+    ConsulResult,
+    Outcome,
+    Renewal,
+    Report,
+    Status,
+)
+from discovery.host.checks.assignment import assigned_node, first_probe_s, next_probe_s
+from discovery.host.checks.concurrency import ProbeLimiter
+from discovery.host.checks.subjects import (
     START_S,
     CheckedConsul,
     CheckedInstance,
@@ -27,8 +37,6 @@ from discovery.checks.subjects import (
     Subject,
     consul_key,
 )
-from discovery.model import Check, InstanceRecord, Verdict
-from discovery.traffic.health import hold_of
 
 # obsolete queue entries tolerated before the queue is compacted
 _STALE_ENTRIES_MAX: Final = 1024

@@ -22,8 +22,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery.checks.results import SCRIPT_OUTPUT_BYTES_MAX, ConsulCheck, Outcome, Script, Status
-from discovery.system.resources import raise_if_shortage
+from discovery.base.system.resources import raise_if_shortage
+from discovery.cluster.catalog.checks.results import SCRIPT_OUTPUT_BYTES_MAX, ConsulCheck, Outcome, Script, Status
 
 RUNNING_MAX: Final = 16
 POLL_S: Final = 0.05

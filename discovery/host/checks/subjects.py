@@ -13,12 +13,12 @@ from typing import Final
 
 import msgspec
 
-from discovery.checks.assignment import FIRST_PROBE_S_MAX, instance_hash
-from discovery.checks.results import ConsulCheck, ConsulResult, Outcome, Status
-from discovery.model import Check, InstanceRecord, Verdict
-from discovery.reserved_keys import consul_names
-from discovery.traffic import holds
-from discovery.traffic.health import worst
+from discovery.base.model import Check, InstanceRecord, Verdict
+from discovery.base.reserved_keys import catalog_names
+from discovery.base.traffic import holds
+from discovery.base.traffic.health import worst
+from discovery.cluster.catalog.checks.results import ConsulCheck, ConsulResult, Outcome, Status
+from discovery.host.checks.assignment import FIRST_PROBE_S_MAX, instance_hash
 
 Key = tuple[str, str, str]
 """The namespace, service and ID of an instance, or two empty strings and the key of a Consul check."""
@@ -79,7 +79,7 @@ class _Subject:
         home: the agent that took the registration.
         pinned: no other agent takes it over.
         declared_as: its key in :data:`Declared`, if it is from there. Its results are then never submitted.
-        hash: its :func:`~discovery.checks.assignment.instance_hash`.
+        hash: its :func:`~discovery.host.checks.assignment.instance_hash`.
         generation: incremented to invalidate its queued and running probes.
         health: the state of each check; empty on agents that do not run them.
         failing_since_s: since when a check has been failing, or ``None``.
@@ -249,7 +249,7 @@ class CheckedConsul(_Subject):
 
     def __init__(self, record: ConsulCheck) -> None:
         super().__init__(
-            consul_key(record.key), (consul_names.NAMESPACE, record.service), record.agent, (record.check,)
+            consul_key(record.key), (catalog_names.NAMESPACE, record.service), record.agent, (record.check,)
         )
         self.record = record
         self.pinned = record.fails_with_agent

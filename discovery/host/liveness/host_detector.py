@@ -14,10 +14,10 @@ from typing import Final
 
 import msgspec
 
-from discovery.conditions import Condition
-from discovery.liveness.host_probes import RECHECK_S, Endpoint, ProbeHistory, Response
-from discovery.reserved_keys.agents import is_loopback
-from discovery.text import brief
+from discovery.base.conditions import Condition
+from discovery.base.reserved_keys.agents import is_loopback
+from discovery.base.text import brief
+from discovery.host.liveness.host_probes import RECHECK_S, Endpoint, ProbeHistory, Response
 
 TICK_S: Final = 0.1
 REPORT_S: Final = 0.5  # a report is also sent as soon as it changes

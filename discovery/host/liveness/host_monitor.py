@@ -13,18 +13,18 @@ from typing import Final
 
 import msgspec
 
-from discovery import limits
-from discovery.command import MarkHost, encode
-from discovery.conditions import Condition
-from discovery.errors import InvalidInput, RegistryError
-from discovery.liveness.host_detector import REPORT_S, TICK_S, VOUCH_S, HostDetector, Report
-from discovery.liveness.kernel import Acknowledgments, Feeds, Prober
-from discovery.registry.agent_directory import AgentDirectory
-from discovery.registry.service import Registry
-from discovery.reserved_keys.agents import stored_settings
-from discovery.syntax import inputs
-from discovery.system import resources
-from discovery.system.tasks import BackgroundTasks
+from discovery.base import limits
+from discovery.base.command import MarkHost, encode
+from discovery.base.conditions import Condition
+from discovery.base.errors import InvalidInput, RegistryError
+from discovery.base.reserved_keys.agents import stored_settings
+from discovery.base.syntax import inputs
+from discovery.base.system import resources
+from discovery.base.system.tasks import BackgroundTasks
+from discovery.cluster.registry.agent_directory import AgentDirectory
+from discovery.cluster.registry.service import Registry
+from discovery.host.liveness.host_detector import REPORT_S, TICK_S, VOUCH_S, HostDetector, Report
+from discovery.host.liveness.kernel import Acknowledgments, Feeds, Prober
 
 logger: Final = logging.getLogger(__name__)
 

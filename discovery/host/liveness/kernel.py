@@ -16,9 +16,9 @@ import struct
 from collections.abc import Iterable
 from typing import Final, Protocol
 
-from discovery import limits
-from discovery.liveness.host_probes import Endpoint, Response
-from discovery.system import resources
+from discovery.base import limits
+from discovery.base.system import resources
+from discovery.host.liveness.host_probes import Endpoint, Response
 
 PROBE_S: Final = 1.5  # how long a probe waits for its response
 OVERDUE_S: Final = 1.15  # a node writes to each feed every second

@@ -17,17 +17,17 @@ from typing import Final, Literal, Protocol, get_args
 
 import msgspec
 
-from discovery import limits
-from discovery.command import Compare, Delete, Get, Put, Txn, TxnDone, TxnOp, Written
-from discovery.consul.fields import reject
-from discovery.consul.plan import BatchPlan, Write
-from discovery.consul.sessions import Remaining, expired_delays
-from discovery.errors import PreconditionFailed
-from discovery.model import KeyRecord
-from discovery.reserved_keys import consul_names, core_keys, kv_entry
-from discovery.reserved_keys.consul_records import LockRecord, SessionRecord, encode, session_at
-from discovery.reserved_keys.kv_entry import KVEntry
-from discovery.store import Store
+from discovery.base import limits
+from discovery.base.command import Compare, Delete, Get, Put, Txn, TxnDone, TxnOp, Written
+from discovery.base.errors import PreconditionFailed
+from discovery.base.model import KeyRecord
+from discovery.base.reserved_keys import catalog_names, core_keys, kv_entry
+from discovery.base.reserved_keys.catalog_records import LockRecord, SessionRecord, encode, session_at
+from discovery.base.reserved_keys.kv_entry import KVEntry
+from discovery.cluster.catalog.fields import reject
+from discovery.cluster.catalog.plan import BatchPlan, Write
+from discovery.cluster.catalog.sessions import Remaining, expired_delays
+from discovery.cluster.store import Store
 
 Verb = Literal[
     "set", "cas", "lock", "unlock", "delete", "delete-tree", "delete-cas",
@@ -144,7 +144,7 @@ class TxnPlan:
         return self.read_keys[key]
 
     def _get(self, key: str) -> KVEntry | None:
-        stored = consul_names.kv_key(key)
+        stored = catalog_names.kv_key(key)
         if stored not in self._entries:
             record = self._record(stored)
             deleted = stored.startswith(tuple(self._deleted_prefixes))
@@ -158,21 +158,21 @@ class TxnPlan:
 
     def _tree(self, prefix: str) -> dict[str, KVEntry]:
         entries: dict[str, KVEntry] = {}
-        for stored_prefix in consul_names.kv_prefixes(prefix):
+        for stored_prefix in catalog_names.kv_prefixes(prefix):
             self.read_prefixes[stored_prefix] = None
             for stored, record in self._source.keys(stored_prefix):
                 if stored not in self._entries and not stored.startswith(tuple(self._deleted_prefixes)):
-                    entries[consul_names.kv_name(stored)] = kv_entry.read(record)
+                    entries[catalog_names.kv_name(stored)] = kv_entry.read(record)
         for stored, pending in self._entries.items():
-            if pending is not None and consul_names.kv_name(stored).startswith(prefix):
-                entries[consul_names.kv_name(stored)] = pending
+            if pending is not None and catalog_names.kv_name(stored).startswith(prefix):
+                entries[catalog_names.kv_name(stored)] = pending
         return dict(sorted(entries.items(), key=lambda item: item[0].encode()))
 
     # Operations
 
     def _put(self, op: Op, old: KVEntry | None, new: KVEntry) -> None:
         if old is None or not old.same(new):
-            stored = consul_names.kv_key(op.key)
+            stored = catalog_names.kv_key(op.key)
             record = self._record(stored)  # a key that is deleted and set again is only overwritten
             new = msgspec.structs.replace(new, create=record.create_revision if record else 0, modify=0)
             self._entries[stored] = new
@@ -192,7 +192,7 @@ class TxnPlan:
 
     def _session(self, id: str) -> SessionRecord | None:
         """Return the session with this ID, if it exists."""
-        key = core_keys.key(consul_names.SESSIONS, id)
+        key = core_keys.key(catalog_names.SESSIONS, id)
         return session_at(key, self._record(key)) if id else None
 
     def lock(self, op: Op) -> None:
@@ -200,15 +200,15 @@ class TxnPlan:
         session = self._session(op.session)
         if session is None:
             raise _InvalidSession(f'invalid session "{op.session}"')
-        stored, old = consul_names.kv_key(op.key), self._get(op.key)
+        stored, old = catalog_names.kv_key(op.key), self._get(op.key)
         new = kv_entry.locked(old, op.session, op.value, op.flags)
         if new is None:
             raise _Failed(f'failed to lock key "{op.key}", lock is already held')
-        delay = self._record(consul_names.delay_key(stored)) if old is None or not old.session else None
+        delay = self._record(catalog_names.delay_key(stored)) if old is None or not old.session else None
         if delay is not None and delay.lease not in self._expired_lock_delays:
             self.delays.append(delay)
             raise _Failed(f'failed to lock key "{op.key}", lock is under its lock-delay')
-        self._lock_markers[consul_names.lock_key(op.session, stored)] = LockRecord(
+        self._lock_markers[catalog_names.lock_key(op.session, stored)] = LockRecord(
             stored, op.session, session.behavior, session.lock_delay_ms
         )
         self._put(op, old, new)
@@ -219,16 +219,16 @@ class TxnPlan:
         new = kv_entry.unlocked(old, op.session, op.value, op.flags)
         if new is None:
             raise _Failed(f'failed to unlock key "{op.key}", lock isn\'t held, or is held by another session')
-        self._lock_markers[consul_names.lock_key(op.session, consul_names.kv_key(op.key))] = None
+        self._lock_markers[catalog_names.lock_key(op.session, catalog_names.kv_key(op.key))] = None
         self._put(op, old, new)
 
     def delete(self, op: Op) -> None:
         """Delete the key."""
-        old, stored = self._get(op.key), consul_names.kv_key(op.key)
+        old, stored = self._get(op.key), catalog_names.kv_key(op.key)
         if old is not None:
             self._entries[stored] = None
             if old.session:
-                self._lock_markers[consul_names.lock_key(old.session, stored)] = None
+                self._lock_markers[catalog_names.lock_key(old.session, stored)] = None
 
     def delete_cas(self, op: Op) -> None:
         """Delete the key if its modify index equals ``index``. Deleting a missing key succeeds."""
@@ -240,9 +240,9 @@ class TxnPlan:
     def delete_tree(self, op: Op) -> None:
         """Delete all keys with this prefix."""
         for stored in self._entries:
-            if consul_names.kv_name(stored).startswith(op.key):
+            if catalog_names.kv_name(stored).startswith(op.key):
                 self._entries[stored] = None
-        self._deleted_prefixes.update(dict.fromkeys(consul_names.kv_prefixes(op.key)))
+        self._deleted_prefixes.update(dict.fromkeys(catalog_names.kv_prefixes(op.key)))
 
     def get(self, op: Op) -> None:
         """Return the key, or fail if it does not exist."""
@@ -317,7 +317,7 @@ class TxnPlan:
         match ops:
             case [Put(key, value)] if revisions.keys() == {key} and not self.read_prefixes:
                 return Put(key, value, if_revision=revisions[key])
-        if all(op.key.startswith(consul_names.LOCKS) for op in ops):  # lock markers only mirror the keys
+        if all(op.key.startswith(catalog_names.LOCKS) for op in ops):  # lock markers only mirror the keys
             return None
         compares = tuple(Compare(key, "revision", "==", revision) for key, revision in revisions.items())
         return Txn(compares, (*(Get(prefix, prefix=True) for prefix in self.read_prefixes), *ops), ())

@@ -19,7 +19,12 @@ from functools import partial
 from itertools import chain
 from typing import Final
 
-from discovery.dns.lookup import cname_chain, failover, prepared_query, selected
+from discovery.base.model import OWN_SERVICE, Instance
+from discovery.base.reserved_keys import catalog_names, core_keys
+from discovery.base.reserved_keys.prepared_queries import failover_sites
+from discovery.base.traffic.default_port import consul_port
+from discovery.cluster.feed import catalog_keys
+from discovery.dns.lookup import cname_chain, failover, selected
 from discovery.dns.lookup.public_meta import public_meta
 from discovery.dns.lookup.records import NODATA, NXDOMAIN, LookupResult, address_records, external_cname, host_records
 from discovery.dns.protocol import codes, name
@@ -32,17 +37,13 @@ from discovery.dns.zone.origin import CONSUL_LABELS, Origin, key_of
 from discovery.dns.zone.selector import Pool
 from discovery.dns.zone.service import ServiceRoster
 from discovery.dns.zone.tag_index import PASSING, PASSING_TAG, Criteria, InstanceGroup, lower_tags
-from discovery.feed import consul_keys
-from discovery.model import OWN_SERVICE, Instance
-from discovery.reserved_keys import consul_names, core_keys
-from discovery.reserved_keys.prepared_queries import failover_sites
-from discovery.traffic.default_port import consul_port
+from discovery.integrations.consul import query_names as prepared_query
 
-_NAMESPACE: Final = consul_names.NAMESPACE.encode()
+_NAMESPACE: Final = catalog_names.NAMESPACE.encode()
 # Catalog keys (namespace, service). The cluster's own nodes are a built-in service, which Consul clients know as
 # ``consul``. Consul nodes and prepared queries are stored as instances of two pseudo-services.
 _SERVERS: Final = tuple(part.encode() for part in OWN_SERVICE)
-_QUERIES: Final = tuple(part.encode() for part in consul_keys.DNS_LOCATIONS[consul_names.QUERIES])
+_QUERIES: Final = tuple(part.encode() for part in catalog_keys.DNS_LOCATIONS[catalog_names.QUERIES])
 _SERVER_PORT: Final = "raft"
 _PRIORITY_MAX: Final = 65535
 _ADDRESS_TYPES: Final = {4: codes.A, 16: codes.AAAA}
@@ -160,7 +161,7 @@ def _without_policy(catalog: Catalog, zone: Origin, roster: ServiceRoster, tag: 
 def _find_service(catalog: Catalog, service: bytes, site: str = "") -> ServiceRoster | None:
     """Return a service by its Consul name, at this site or at another."""
     find = partial(catalog.find_mirror, site=site) if site else catalog.find
-    if service == consul_names.SERVER_SERVICE.encode():
+    if service == catalog_names.SERVER_SERVICE.encode():
         return find(*_SERVERS)
     roster = find(_NAMESPACE, stored_label(_NAMESPACE, service))
     return find(_NAMESPACE, service) if roster is None and b"_" in service else roster
@@ -168,7 +169,7 @@ def _find_service(catalog: Catalog, service: bytes, site: str = "") -> ServiceRo
 
 def stored_label(namespace: bytes, service: bytes) -> bytes:
     """Return the label under which the Consul API stores a service. Outside its namespace, return ``service``."""
-    return consul_names.label(service.decode("utf-8", "replace")).encode() if namespace == _NAMESPACE else service
+    return catalog_names.label(service.decode("utf-8", "replace")).encode() if namespace == _NAMESPACE else service
 
 
 def _service_records(catalog: Catalog, roster: ServiceRoster, rtype: int) -> LookupResult:
@@ -282,7 +283,7 @@ def _address_node(spec: Instance) -> str:
     mirror = spec.mirror
     if mirror is None:
         return spec.node if spec.inherits_address else ""
-    has_name = node_label(spec) not in (b"", consul_names.CLUSTER_NODE.encode())
+    has_name = node_label(spec) not in (b"", catalog_names.CLUSTER_NODE.encode())
     return mirror.node if has_name and spec.addresses == (mirror.node_address,) else ""
 
 
@@ -343,7 +344,7 @@ def _node(catalog: Catalog, zone: Origin, labels: Labels, rtype: int) -> LookupR
     label = b".".join(labels)
     servers, nodes = catalog.find(*_SERVERS), catalog.find(*CONSUL_NODES)
     node = cname_chain.named(nodes, label)
-    is_cluster = label == consul_names.CLUSTER_NODE.encode()
+    is_cluster = label == catalog_names.CLUSTER_NODE.encode()
     if servers is not None:
         if is_cluster:  # 1
             return address_records(settings, servers.addresses, rtype, servers.ttl_cap(settings), servers)
@@ -352,8 +353,8 @@ def _node(catalog: Catalog, zone: Origin, labels: Labels, rtype: int) -> LookupR
             result.roster = None
             return result
     if node is None and (mirror := catalog.mirrors.node(label)) is not None:  # 4
-        nodes = catalog.origin.new_roster(*consul_keys.DNS_LOCATIONS[core_keys.NODES])
-        nodes.put(consul_keys.mirrored_node(mirror))
+        nodes = catalog.origin.new_roster(*catalog_keys.DNS_LOCATIONS[core_keys.NODES])
+        nodes.put(catalog_keys.mirrored_node(mirror))
         node = cname_chain.named(nodes, label)
     if nodes is None or node is None:
         return NXDOMAIN
@@ -369,7 +370,7 @@ def _node(catalog: Catalog, zone: Origin, labels: Labels, rtype: int) -> LookupR
 
 
 def _is_agent(node: PublishedInstance) -> bool:
-    return consul_keys.AGENT_TAG in node.spec.tags
+    return catalog_keys.AGENT_TAG in node.spec.tags
 
 
 def _txt_rdata(key: str, value: str) -> bytes:
@@ -427,8 +428,8 @@ def _find_query(catalog: Catalog, query_name: bytes) -> Instance | None:
     queries = catalog.find(*_QUERIES)
     if queries is None:
         return None
-    mark = consul_keys.TEMPLATE_MARK.encode()
-    by_id = queries.published.get(consul_names.QUERIES + query_name.decode("latin-1"))
+    mark = catalog_keys.TEMPLATE_MARK.encode()
+    by_id = queries.published.get(catalog_names.QUERIES + query_name.decode("latin-1"))
     if by_id is not None and not by_id.host.startswith(mark):
         return by_id.spec
     prefixes = (mark + query_name[:length] for length in range(len(query_name), -1, -1))

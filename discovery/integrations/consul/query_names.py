@@ -1,6 +1,6 @@
 """Turns a Consul prepared query into a service name and criteria for its instances. No I/O.
 
-A query is stored as a pseudo-instance. :mod:`discovery.feed.consul_keys` defines the pairs in its ``meta``.
+A query is stored as a pseudo-instance. :mod:`discovery.cluster.feed.catalog_keys` defines the pairs in its ``meta``.
 """
 
 from __future__ import annotations
@@ -9,12 +9,12 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
+from discovery.base.model import Instance
+from discovery.base.reserved_keys.prepared_queries import TemplateError, render_template
+from discovery.base.syntax.regexp import Regexp, RegexpError
+from discovery.cluster.feed import catalog_keys
 from discovery.dns.zone.service import ServiceRoster
 from discovery.dns.zone.tag_index import PASSING, Criteria
-from discovery.feed import consul_keys
-from discovery.model import Instance
-from discovery.reserved_keys.prepared_queries import TemplateError, render_template
-from discovery.syntax.regexp import Regexp, RegexpError
 
 _Pairs = Sequence[tuple[str, str]]
 _KINDS: Final = frozenset({"tag", "meta", "node_meta", "passing"})
@@ -43,14 +43,14 @@ def evaluate(query: Instance, name: str, nodes: ServiceRoster | None) -> Selecti
         return None
     nearest_n = sum(int(text) for kind, text in pairs if kind == "nearest_n")
     datacenters = [text for kind, text in pairs if kind == "datacenter"]
-    pairs = [pair for pair in pairs if pair[0] not in consul_keys.FAILOVER_PAIRS]
+    pairs = [pair for pair in pairs if pair[0] not in catalog_keys.FAILOVER_PAIRS]
     if any(kind not in _KINDS for kind, _ in pairs):
         return None
     node_meta = frozenset(("meta", text) for kind, text in pairs if kind == "node_meta")
     on_nodes = None
     if node_meta or PASSING in pairs:
         # A saved state without agents also lacks the node and the warning of each instance.
-        if nodes is None or nodes.index().with_tag(consul_keys.AGENT_TAG.encode()) is None:
+        if nodes is None or nodes.index().with_tag(catalog_keys.AGENT_TAG.encode()) is None:
             return None
         if node_meta:
             group = nodes.index().matching(Criteria(node_meta))
@@ -65,11 +65,11 @@ def evaluate(query: Instance, name: str, nodes: ServiceRoster | None) -> Selecti
 def _render(query: Instance, name: str) -> _Pairs:
     """Return the pairs of a query, with the placeholders of a template expanded."""
     hostname = query.hostname or ""
-    if not hostname.startswith(consul_keys.TEMPLATE_MARK):
+    if not hostname.startswith(catalog_keys.TEMPLATE_MARK):
         return query.meta
     options = {kind: text for kind, text in query.meta if kind in _OPTIONS}
     groups = Regexp(options["regexp"]).groups(name) if options.get("regexp") else ()
-    prefix = hostname.removeprefix(consul_keys.TEMPLATE_MARK)
+    prefix = hostname.removeprefix(catalog_keys.TEMPLATE_MARK)
     render = partial(render_template, name=name, prefix=prefix, groups=groups)
     pairs = [(kind, render(text)) for kind, text in query.meta if kind not in _OPTIONS]
     return [pair for pair in pairs if pair != ("tag", "")] if "remove_empty_tags" in options else pairs

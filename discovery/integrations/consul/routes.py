@@ -5,8 +5,10 @@ from __future__ import annotations
 from functools import partial
 from typing import Final
 
-from discovery.access.acl import Permission
-from discovery.api.consul import (
+from discovery.api.request.facts import Fact
+from discovery.api.request.router import Endpoint, Route, Scope
+from discovery.base.access.acl import Permission
+from discovery.integrations.consul.api import (
     agent,
     catalog,
     event,
@@ -17,14 +19,12 @@ from discovery.api.consul import (
     session,
     snapshot,
     status,
-    traefik,
     txn,
     unsupported,
 )
-from discovery.api.consul.protocol import paths
-from discovery.api.consul.protocol.request import Handler, with_plain_errors
-from discovery.api.request.facts import Fact
-from discovery.api.request.router import Endpoint, Route, Scope
+from discovery.integrations.consul.protocol import paths
+from discovery.integrations.consul.protocol.request import Handler, with_plain_errors
+from discovery.integrations.traefik import catalog as traefik
 
 PREFIX: Final = paths.PREFIX
 

@@ -13,8 +13,8 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from discovery import limits
-from discovery.raft.protocol.types import MemberStatus
+from discovery.base import limits
+from discovery.cluster.raft.protocol.types import MemberStatus
 
 Subject = tuple[str, str]
 """The label and the ID of an instance, or :data:`NODE` and the name of a node."""

@@ -13,9 +13,9 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Final, NamedTuple
 
-from discovery import limits
-from discovery.dns.primary import records, transfer
-from discovery.dns.primary.journal import JournaledZone, JournalOverrun
+from discovery.base import limits
+from discovery.base.credentials.tsig_keyfile import InvalidKeyFile, Key, load
+from discovery.base.system import file_changes
 from discovery.dns.protocol import codes, edns, name, tsig
 from discovery.dns.protocol.message import (
     HEADER_BYTES,
@@ -33,8 +33,8 @@ from discovery.dns.server.responder import Responder
 from discovery.dns.transport.tcp import Connection, ReplyChannel
 from discovery.dns.zone.origin import Origin
 from discovery.dns.zone.zone import Zone
-from discovery.security.tsig_keyfile import InvalidKeyFile, Key, load
-from discovery.system import file_changes
+from discovery.integrations.dns_primary import records, transfer
+from discovery.integrations.dns_primary.journal import JournaledZone, JournalOverrun
 
 logger: Final = logging.getLogger(__name__)
 

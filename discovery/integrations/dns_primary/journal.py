@@ -15,14 +15,14 @@ from itertools import chain, islice, takewhile
 
 import msgspec
 
-from discovery import limits
+from discovery.base import limits
+from discovery.base.model import Instance, Service
+from discovery.base.naming import sites
 from discovery.dns.zone import packing
 from discovery.dns.zone.instance import PublishedInstance
 from discovery.dns.zone.origin import Origin
 from discovery.dns.zone.service import ServiceRoster, ServiceType, is_published
 from discovery.dns.zone.zone import Zone
-from discovery.model import Instance, Service
-from discovery.naming import sites
 
 ServiceKey = tuple[str, str]
 """Namespace and name of a service."""

@@ -11,14 +11,14 @@ from __future__ import annotations
 from collections.abc import Generator, Iterable, Mapping
 from typing import Final, NamedTuple
 
+from discovery.base.model import host_name
+from discovery.base.naming.zones import AliasIndex, ancestors, is_within
 from discovery.dns.lookup import cname_chain
-from discovery.dns.primary import records
-from discovery.dns.primary.journal import ServiceKey, ServiceState
 from discovery.dns.protocol import name
 from discovery.dns.zone.instance import NO_ADDRESSES, Addresses, PublishedInstance
 from discovery.dns.zone.origin import Origin, key_of
-from discovery.model import host_name
-from discovery.naming.zones import AliasIndex, ancestors, is_within
+from discovery.integrations.dns_primary import records
+from discovery.integrations.dns_primary.journal import ServiceKey, ServiceState
 
 _STEP_INSTANCES: Final = 256
 

@@ -14,18 +14,18 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery import limits
-from discovery.command import Command, Guarded, Idempotency, Register, Txn, Written
-from discovery.consul.check_rules import has_checks
-from discovery.dns.primary import records, update
+from discovery.base import limits
+from discovery.base.command import Command, Guarded, Idempotency, Register, Txn, Written
+from discovery.base.errors import ClientError, PreconditionFailed, RegistryError
+from discovery.base.traffic import placement
+from discovery.cluster.catalog.check_rules import has_checks
+from discovery.cluster.feed import frames
+from discovery.cluster.feed.connection import WorkerConnection
+from discovery.cluster.registry.agent_directory import AgentDirectory
+from discovery.cluster.registry.service import Registry
 from discovery.dns.protocol import codes
 from discovery.dns.zone.settings import DnsSettings
-from discovery.errors import ClientError, PreconditionFailed, RegistryError
-from discovery.feed import frames
-from discovery.feed.connection import WorkerConnection
-from discovery.registry.agent_directory import AgentDirectory
-from discovery.registry.service import Registry
-from discovery.traffic import placement
+from discovery.integrations.dns_primary import records, update
 
 logger: Final = logging.getLogger(__name__)
 

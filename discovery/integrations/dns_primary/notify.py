@@ -15,13 +15,13 @@ from typing import Final
 
 import dnslib
 
-from discovery.config import upstreams
+from discovery.base.config import upstreams
+from discovery.base.credentials.tsig_keyfile import Key
+from discovery.base.retry.backoff import retry_delay_s
 from discovery.dns.protocol import codes, tsig
 from discovery.dns.protocol.message import HEADER_BYTES
 from discovery.dns.transport.loop import READ, Loop
 from discovery.dns.zone.origin import Origin
-from discovery.retry.backoff import retry_delay_s
-from discovery.security.tsig_keyfile import Key
 
 DELAY_S: Final = 0.1
 INTERVAL_S: Final = 0.3

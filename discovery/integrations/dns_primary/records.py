@@ -16,6 +16,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from discovery.base.model import Service
+from discovery.base.naming.zones import is_within
+from discovery.base.traffic import marks, selection
 from discovery.dns.lookup import dnssd, svcb
 from discovery.dns.lookup.answer import resolve
 from discovery.dns.lookup.records import additional_addresses
@@ -28,9 +31,6 @@ from discovery.dns.zone.origin import Origin
 from discovery.dns.zone.service import DNSSD_PROTOCOLS, ServiceRoster, ServiceType
 from discovery.dns.zone.settings import DnsSettings
 from discovery.dns.zone.zone import Zone
-from discovery.model import Service
-from discovery.naming.zones import is_within
-from discovery.traffic import marks, selection
 
 CHUNK_RECORDS: Final = 32  # records per yielded RRset; 32 of the largest (SVCB, 1.5 KB) still fit in one message
 _STEP_INSTANCES: Final = 256
@@ -76,7 +76,7 @@ def service_records(origin: Origin, roster: ServiceRoster, loops: Mapping[bytes,
     Args:
         origin: the result of :func:`transfer_origin`.
         roster: must not change during the iteration.
-        loops: by owner, what replaces a CNAME that is in a loop (:mod:`discovery.dns.primary.loops`).
+        loops: by owner, what replaces a CNAME that is in a loop (:mod:`discovery.integrations.dns_primary.loops`).
     """
     zone = SingleServiceZone(origin, roster)
     labels = (roster.name, roster.namespace, b"svc", *origin.labels)

@@ -12,14 +12,14 @@ from itertools import groupby
 from operator import itemgetter
 from typing import Final
 
-from discovery.dns.primary import journal, loops, records
-from discovery.dns.primary.journal import Delta, JournaledZone, Row, ServiceKey, ServiceState, UndoEntry
 from discovery.dns.protocol import codes, message
 from discovery.dns.protocol.message import Query
 from discovery.dns.protocol.sections import Response, RRSet
 from discovery.dns.zone.instance import Addresses
 from discovery.dns.zone.origin import Origin
 from discovery.dns.zone.service import ServiceRoster, ServiceType
+from discovery.integrations.dns_primary import journal, loops, records
+from discovery.integrations.dns_primary.journal import Delta, JournaledZone, Row, ServiceKey, ServiceState, UndoEntry
 
 MESSAGE_BYTES: Final = 16 * 1024  # approximate; compression pointers cannot reach further (RFC 1035 section 4.1.4)
 _SORT_CHUNK: Final = 1024
@@ -58,7 +58,7 @@ def axfr(zone: JournaledZone, origin: Origin) -> Iterator[RRSet | None]:
     """Yield the entire zone, from a snapshot taken shortly after the first step.
 
     Args:
-        origin: the result of :func:`discovery.dns.primary.records.transfer_origin`.
+        origin: the result of :func:`discovery.integrations.dns_primary.records.transfer_origin`.
 
     Raises:
         JournalOverrun: if the zone changes too fast to take the snapshot.

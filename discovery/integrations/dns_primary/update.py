@@ -24,20 +24,21 @@ import dnslib
 import msgspec
 from msgspec.structs import replace
 
-from discovery import limits
-from discovery.command import Deregister, Register
-from discovery.dns.lookup import consul, free_names
+from discovery.base import limits
+from discovery.base.command import Deregister, Register
+from discovery.base.model import OWN_SERVICE, Instance, InstanceRecord, Port, Protocol, host_name, is_host_name
+from discovery.base.naming import sites
+from discovery.dns.lookup import free_names
 from discovery.dns.lookup.answer import resolve
 from discovery.dns.lookup.resolver import StoreCatalog
 from discovery.dns.protocol import codes, name, presentation
 from discovery.dns.protocol.name import Kind, Labels, ParsedName
 from discovery.dns.zone.instance import packed
 from discovery.dns.zone.origin import Origin
-from discovery.model import OWN_SERVICE, Instance, InstanceRecord, Port, Protocol, host_name, is_host_name
-from discovery.naming import sites
+from discovery.integrations.consul import names as consul
 
 if TYPE_CHECKING:  # a DNS worker must not load the store
-    from discovery.store import Store
+    from discovery.cluster.store import Store
 
 
 SERVICE_INSTANCE_ID: Final = "dns"

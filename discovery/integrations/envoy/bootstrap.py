@@ -8,9 +8,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from discovery import model
-from discovery.access import mesh
-from discovery.api.envoy.documents import (
+from discovery.base import model
+from discovery.base.access import mesh
+from discovery.base.syntax import inputs
+from discovery.integrations.envoy.documents import (
     Address,
     Document,
     Version,
@@ -19,7 +20,6 @@ from discovery.api.envoy.documents import (
     protocol_options,
     socket_address,
 )
-from discovery.syntax import inputs
 
 ROUTES_NAME: Final = "discovery"
 """The ``route_config_name`` that Envoy requests."""

@@ -17,18 +17,18 @@ from urllib.parse import urlsplit
 
 import click
 
-from discovery import model
-from discovery.access import mesh
-from discovery.api.envoy import bootstrap as xds_bootstrap
-from discovery.api.envoy.bootstrap import Connection, Tls
-from discovery.api.envoy.documents import VERSION_MIN, Address, Version
+from discovery.base import model
+from discovery.base.access import mesh
+from discovery.base.credentials import client_tls
+from discovery.base.syntax import inputs
+from discovery.base.system import user_files
 from discovery.cli.common import options, output
 from discovery.cli.common.command import Group, as_usage_error, is_given
 from discovery.client import profile
-from discovery.mesh import SidecarError, proxy
-from discovery.security import client_tls
-from discovery.syntax import inputs
-from discovery.system import user_files
+from discovery.integrations.envoy import bootstrap as xds_bootstrap
+from discovery.integrations.envoy.bootstrap import Connection, Tls
+from discovery.integrations.envoy.documents import VERSION_MIN, Address, Version
+from discovery.integrations.envoy.mesh import SidecarError, proxy
 
 XDS_PORT: Final = 8502
 _PEM_START: Final = re.compile(rb"^-----BEGIN [A-Z0-9 ]+-----[ \t\r]*$", re.MULTILINE)

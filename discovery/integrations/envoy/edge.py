@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from typing import Final
 
-from discovery.access import acl
-from discovery.access.acl import Access
 from discovery.api import auth
-from discovery.api.envoy.xds.server import Server
-from discovery.api.envoy.xds.stream import Stream
-from discovery.config.schema import Config
-from discovery.edge.replica import Replica
-from discovery.model import Token
-from discovery.traffic.selection import Position
+from discovery.base.access import acl
+from discovery.base.access.acl import Access
+from discovery.base.config.schema import Config
+from discovery.base.model import Token
+from discovery.base.traffic.selection import Position
+from discovery.daemon.edge.replica import Replica
+from discovery.integrations.envoy.xds.server import Server
+from discovery.integrations.envoy.xds.stream import Stream
 
 
 class EdgeServer(Server):

@@ -18,11 +18,6 @@ from typing import Any, Final
 import msgspec
 from aiohttp import web
 
-from discovery import limits
-from discovery.access.acl import AccessTarget
-from discovery.api.envoy.endpoints.assignment import EncodedAssignment, cache_of
-from discovery.api.envoy.endpoints.groups import Chunks, Encoding, digest
-from discovery.api.envoy.endpoints.resources import TYPE, ResourceName, parse
 from discovery.api.http import read_budget
 from discovery.api.request import suspects
 from discovery.api.request.coalescing import ResponseReady
@@ -30,9 +25,14 @@ from discovery.api.request.context import JSON, Call
 from discovery.api.request.pagination import in_slices
 from discovery.api.schema import codec
 from discovery.api.schema.types import Body
-from discovery.errors import TooLarge, Unavailable
-from discovery.store import Store
-from discovery.traffic.selection import Position
+from discovery.base import limits
+from discovery.base.access.acl import AccessTarget
+from discovery.base.errors import TooLarge, Unavailable
+from discovery.base.traffic.selection import Position
+from discovery.cluster.store import Store
+from discovery.integrations.envoy.endpoints.assignment import EncodedAssignment, cache_of
+from discovery.integrations.envoy.endpoints.groups import Chunks, Encoding, digest
+from discovery.integrations.envoy.endpoints.resources import TYPE, ResourceName, parse
 
 
 class _Request(msgspec.Struct):

@@ -11,20 +11,20 @@ from weakref import WeakKeyDictionary
 import msgspec
 from aiohttp import hdrs, web
 
-from discovery import limits
-from discovery.access.acl import AccessTarget, permission_error
-from discovery.api.eureka import formats, mapping
-from discovery.api.eureka.listing import DELETED, Entry, EurekaListing
 from discovery.api.http.compression import Compressor, accepts_gzip
 from discovery.api.request import local_reads, suspects
 from discovery.api.request.application import Application
 from discovery.api.request.context import JSON, STALENESS, Call
 from discovery.api.request.pagination import in_slices
-from discovery.errors import NotFound, Unavailable
-from discovery.registry.sized_cache import SizedCache
-from discovery.reserved_keys import consul_names
-from discovery.traffic import selection
-from discovery.traffic.selection import Profile
+from discovery.base import limits
+from discovery.base.access.acl import AccessTarget, permission_error
+from discovery.base.errors import NotFound, Unavailable
+from discovery.base.reserved_keys import catalog_names
+from discovery.base.traffic import selection
+from discovery.base.traffic.selection import Profile
+from discovery.cluster.registry.sized_cache import SizedCache
+from discovery.integrations.eureka import formats, mapping
+from discovery.integrations.eureka.listing import DELETED, Entry, EurekaListing
 
 XML: Final = "application/xml"
 LARGE_BYTES: Final = 1024 * 1024  # about 1,000 instances
@@ -234,7 +234,7 @@ async def by_vip(field: str, call: Call, listing: EurekaListing, is_xml: bool) -
 async def application(call: Call, listing: EurekaListing, is_xml: bool) -> bytes:
     """List the instances of an application."""
     app = call.parameters["app"].upper()
-    entries = [entry for entry in await _readable(call, listing, consul_names.labels(app)) if entry.app == app]
+    entries = [entry for entry in await _readable(call, listing, catalog_names.labels(app)) if entry.app == app]
     if not entries:
         raise NotFound("no such application")
     return formats.as_root(b"application", (await _applications(entries, is_xml))[0], is_xml)
@@ -244,7 +244,7 @@ async def instance(call: Call, listing: EurekaListing, is_xml: bool) -> bytes:
     """Get an instance by its ID, in the application in the path or else in any."""
     parameters = call.parameters
     id = parameters["id"]
-    services = consul_names.labels(parameters["app"]) if "app" in parameters else listing.services_with_id(id)
+    services = catalog_names.labels(parameters["app"]) if "app" in parameters else listing.services_with_id(id)
     for service in services:
         entry = listing.services.get(service, {}).get(id)
         if entry is not None and call.can_read(parameters["namespace"], service):

@@ -19,17 +19,17 @@ from typing import Final
 
 import msgspec
 
-from discovery import limits
-from discovery.api.eureka import formats, mapping
 from discovery.api.request.application import Application
 from discovery.api.request.context import Call
 from discovery.api.request.pagination import in_slices
-from discovery.mappings import add_counts
-from discovery.model import Instance, InstanceRecord
-from discovery.registry.sized_cache import SizedCache
-from discovery.store import Store
-from discovery.traffic.hosts import record_seen_from
-from discovery.traffic.reach import Viewpoint
+from discovery.base import limits
+from discovery.base.mappings import add_counts
+from discovery.base.model import Instance, InstanceRecord
+from discovery.base.traffic.hosts import record_seen_from
+from discovery.base.traffic.reach import Viewpoint
+from discovery.cluster.registry.sized_cache import SizedCache
+from discovery.cluster.store import Store
+from discovery.integrations.eureka import formats, mapping
 
 DELTA_S: Final = 180.0  # as in Eureka
 DELETED: Final = "DELETED"

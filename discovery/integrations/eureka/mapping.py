@@ -10,13 +10,13 @@ import re
 from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple
 
-from discovery import limits
-from discovery.api.eureka import overflow, usable
 from discovery.api.schema import codec
-from discovery.model import Instance, InstanceRecord, Status
-from discovery.reserved_keys import consul_names
-from discovery.reserved_keys.agents import Caller
-from discovery.traffic import health, meta_keys
+from discovery.base import limits
+from discovery.base.model import Instance, InstanceRecord, Status
+from discovery.base.reserved_keys import catalog_names
+from discovery.base.reserved_keys.agents import Caller
+from discovery.base.traffic import health, meta_keys
+from discovery.integrations.eureka import overflow, usable
 
 PREFIX: Final = "eureka."
 DIRTY: Final = meta_keys.PROCESS_STAMP
@@ -30,7 +30,7 @@ STATUSES: Final[Mapping[str, Status]] = {
 }
 _AWS: Final = "eureka.aws."
 _ESCAPED: Final = "eureka.metadata."  # precedes a client's key that would otherwise have a meaning here
-_HIDDEN: Final = ("@class", consul_names.SPELLING_META)
+_HIDDEN: Final = ("@class", catalog_names.SPELLING_META)
 _NUMBER: Final = re.compile(r"\s*([+-]?[0-9]{1,19})(\.[0-9]*)?\s*")
 _INT_MAX: Final = 2**31 - 1
 _LONG_MAX: Final = 2**63 - 1
@@ -38,14 +38,14 @@ _PORTS: Final = (("port", "http", 80), ("securePort", "https", 443))
 _OPTIONAL: Final = ("appGroupName", "asgName", "homePageUrl", "statusPageUrl", "healthCheckUrl", "secureHealthCheckUrl")
 _VIPS: Final = ("vipAddress", "secureVipAddress")
 _PINNED: Final = frozenset(
-    {DIRTY, consul_names.SPELLING_META, *(PREFIX + field for field in ("instanceId", "status", *_VIPS))}
+    {DIRTY, catalog_names.SPELLING_META, *(PREFIX + field for field in ("instanceId", "status", *_VIPS))}
 )
 """The keys that are read or authorized without unpacking the overflow."""
 
 
 def service_of(app: str) -> str:
     """Return the service of an application: its name in lower case if that is valid, or else a label with a digest."""
-    return consul_names.labels(app)[-1]
+    return catalog_names.labels(app)[-1]
 
 
 def status_name(field: str, value: object) -> str:
@@ -172,7 +172,7 @@ def registration(app: str, document: object, caller: Callable[[], Caller], forwa
     derived = usable.derive(stated, caller)
 
     originals: list[tuple[str, object, object]] = [  # field, value, default
-        ("instanceId", id, consul_names.plain_id(id)),
+        ("instanceId", id, catalog_names.plain_id(id)),
         ("ipAddr", stated.ip_addr, derived.address),
         ("hostName", stated.host_name, derived.address),
         ("status", status, "UP"),
@@ -192,13 +192,13 @@ def registration(app: str, document: object, caller: Callable[[], Caller], forwa
     meta |= {_AWS + key: value for key, value in aws.items()}
     meta[DIRTY] = str(timestamp_ms(fields.get("lastDirtyTimestamp")))
     if service_of(app) != app.lower():
-        meta[consul_names.SPELLING_META] = app.lower()
+        meta[catalog_names.SPELLING_META] = app.lower()
 
     packed = overflow.pack(meta, _PINNED)
     body = {"ports": derived.ports, "ttl": derived.ttl_s, "status": STATUSES[status], "meta": packed}
     if derived.address:
         body["address"] = derived.address
-    return Registration(consul_names.plain_id(id), body, is_drained, stated.is_relayed)
+    return Registration(catalog_names.plain_id(id), body, is_drained, stated.is_relayed)
 
 
 def updated_meta(spec: Instance, metadata: Mapping[str, str]) -> tuple[tuple[str, str], ...]:
@@ -231,11 +231,11 @@ def shown_status(spec: Instance, meta: Mapping[str, str]) -> str:
 
 def names(spec: Instance, meta: Mapping[str, str], consul_name: str) -> tuple[str, str]:
     """Return the application and ID of an instance. A spelling counts only if it maps to the stored name."""
-    app = meta.get(consul_names.SPELLING_META) or (spec.mirror and spec.mirror.name) or consul_name
+    app = meta.get(catalog_names.SPELLING_META) or (spec.mirror and spec.mirror.name) or consul_name
     id = meta.get("eureka.instanceId")
     return (
-        (app if app and consul_names.label(app) == spec.service else spec.service).upper(),
-        id if id and consul_names.plain_id(id) == spec.id else spec.id,
+        (app if app and catalog_names.label(app) == spec.service else spec.service).upper(),
+        id if id and catalog_names.plain_id(id) == spec.id else spec.id,
     )
 
 

@@ -10,8 +10,8 @@ from typing import Final
 
 import msgspec
 
-from discovery import limits
 from discovery.api.schema import codec
+from discovery.base import limits
 
 _PART: Final = "eureka.overflow."
 _PART_CHARS: Final = limits.META_VALUE_CHARS_MAX

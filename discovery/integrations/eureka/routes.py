@@ -17,10 +17,7 @@ from weakref import WeakKeyDictionary
 from aiohttp import hdrs, web
 from msgspec.structs import replace
 
-from discovery import limits
-from discovery.access.acl import AccessTarget
 from discovery.api.agents import holds, instance_status
-from discovery.api.eureka import fetches, formats, mapping, usable
 from discovery.api.handlers import instances
 from discovery.api.http.body import read_body
 from discovery.api.http.log_limit import REASON_CHARS_MAX, LogLimit
@@ -29,12 +26,15 @@ from discovery.api.request.context import Call
 from discovery.api.request.facts import Fact
 from discovery.api.request.router import Endpoint, Route
 from discovery.api.schema import codec, requests
-from discovery.command import Deregister, ExpectReturn, SetHold, SetStatus
-from discovery.errors import Conflict, NotFound, PreconditionFailed, RegistryError, Unavailable
-from discovery.model import InstanceRecord
-from discovery.registry import tracker_meta
-from discovery.reserved_keys import consul_names
-from discovery.traffic.holds import withholding
+from discovery.base import limits
+from discovery.base.access.acl import AccessTarget
+from discovery.base.command import Deregister, ExpectReturn, SetHold, SetStatus
+from discovery.base.errors import Conflict, NotFound, PreconditionFailed, RegistryError, Unavailable
+from discovery.base.model import InstanceRecord
+from discovery.base.reserved_keys import catalog_names
+from discovery.base.traffic.holds import withholding
+from discovery.cluster.registry import tracker_meta
+from discovery.integrations.eureka import fetches, formats, mapping, usable
 
 logger: Final = logging.getLogger(__name__)
 
@@ -218,7 +218,7 @@ async def _translate(handler: Handler, call: Call) -> web.StreamResponse:
     parameters = call.parameters
     namespace = parameters["namespace"] = requests.name("namespace", parameters.get("namespace", "default"))
     if "id" in parameters:
-        parameters["id"] = consul_names.plain_id(parameters["id"])
+        parameters["id"] = catalog_names.plain_id(parameters["id"])
     if call.request.method not in ("GET", "HEAD"):
         parameters["service"] = mapping.service_of(parameters["app"])
         call.require("register", AccessTarget(namespace, parameters["service"]))

@@ -10,10 +10,10 @@ from collections.abc import Callable, Mapping
 from ipaddress import IPv6Address, ip_address
 from typing import Final, NamedTuple
 
-from discovery import limits
-from discovery.model import is_host_name
-from discovery.reserved_keys.agents import Caller, is_loopback
-from discovery.validation import address_rules, number_rules
+from discovery.base import limits
+from discovery.base.model import is_host_name
+from discovery.base.reserved_keys.agents import Caller, is_loopback
+from discovery.base.validation import address_rules, number_rules
 
 DURATION_S: Final = 90
 RENEWAL_S: Final = 30

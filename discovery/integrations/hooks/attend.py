@@ -1,4 +1,4 @@
-"""``attend`` and ``oci-hook``. Hooks start the attendant as ``python -m discovery.cli.attend``."""
+"""``attend`` and ``oci-hook``. Hooks start the attendant as ``python -m discovery.integrations.hooks.attend``."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ from typing import Any
 
 import click
 
-from discovery.cli import oci_hook
+from discovery.base.system.log import for_stderr
+from discovery.base.text import printable
 from discovery.cli.common.command import as_usage_error
-from discovery.containers.hooks.attendant import run_attendant
-from discovery.containers.hooks.records import RecordDirectory
-from discovery.system.log import for_stderr
-from discovery.text import printable
+from discovery.integrations.hooks import oci_hook
+from discovery.integrations.hooks.attendant import run_attendant
+from discovery.integrations.hooks.records import RecordDirectory
 
 
 def _one_line(text: str) -> str:

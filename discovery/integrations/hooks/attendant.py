@@ -1,7 +1,7 @@
 """The attendant (``discovery attend``): registers the containers that the OCI hook and the CNI plugin report.
 
 Hooks and plugins exit immediately, so they cannot send heartbeats. They write a record
-(:mod:`discovery.containers.hooks.records`) and start the attendant if it is not running. There is one attendant per
+(:mod:`discovery.integrations.hooks.records`) and start the attendant if it is not running. There is one attendant per
 host. It registers each container and renews its lease. It deregisters the container when a pidfd reports that the
 process exited, or when a hook reports that it stopped. Records and leases are stored in files, so the attendant can be
 killed and restarted at any time. Leases expire while it is down.
@@ -25,12 +25,12 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
-from discovery import limits
-from discovery.containers.hooks.records import NOTIFICATION_BYTES_MAX, InvalidRecord, Record, RecordDirectory
-from discovery.containers.hooks.tracked_container import ERROR_RETRY_S, ClientPool, LogFunction, TrackedContainer
+from discovery.base import limits
+from discovery.base.system import process
+from discovery.base.traffic.removals import CLEAN_EXIT_CODES
 from discovery.containers.linux import liveness, pidfd
-from discovery.system import process
-from discovery.traffic.removals import CLEAN_EXIT_CODES
+from discovery.integrations.hooks.records import NOTIFICATION_BYTES_MAX, InvalidRecord, Record, RecordDirectory
+from discovery.integrations.hooks.tracked_container import ERROR_RETRY_S, ClientPool, LogFunction, TrackedContainer
 
 PROCESS_SCAN_INTERVAL_S: Final = 1.0  # between searches for processes in network namespaces that have none yet
 RECORD_SCAN_INTERVAL_S: Final = 5.0  # between scans of all records, in case a notification was lost

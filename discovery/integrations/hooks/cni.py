@@ -3,7 +3,7 @@
 A runtime does not start a container if ADD or CHECK fails, and may start none while STATUS fails. Unless the network
 sets ``required``, this module therefore turns every failure of these commands into a log message, and passes the
 previous result on. That includes a command that hangs or cannot be imported. The commands themselves are in
-:mod:`discovery.containers.hooks.cni_commands`.
+:mod:`discovery.integrations.hooks.cni_commands`.
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
-from discovery import limits
-from discovery.containers.hooks import cni_protocol, log
-from discovery.containers.hooks.cni_protocol import PROGRAM, CniError
-from discovery.syntax import inputs
+from discovery.base import limits
+from discovery.base.syntax import inputs
+from discovery.integrations.hooks import cni_protocol, log
+from discovery.integrations.hooks.cni_protocol import PROGRAM, CniError
 
 
 def dispatch(command: str, environment: Mapping[str, str], data: bytes) -> tuple[int, Any]:
@@ -78,7 +78,7 @@ def _run_with_timeout(command: str, config: Mapping[str, Any], environment: Mapp
 
 def _run(command: str, config: Mapping[str, Any], environment: Mapping[str, str]) -> CniError | None:
     try:
-        from discovery.containers.hooks import cni_commands  # imported late: it can fail during an installation
+        from discovery.integrations.hooks import cni_commands  # imported late: it can fail during an installation
 
         if command != "DEL":
             cni_protocol.check_version(config, command)

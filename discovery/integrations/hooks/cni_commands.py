@@ -1,4 +1,4 @@
-"""The commands of the CNI plugin. Each raises on any problem; :mod:`discovery.cli.cni` decides whether that fails it.
+"""The commands of the CNI plugin. Each raises on any problem; ``hooks.cni`` decides whether that fails it.
 
 The plugin sends no request to a server. It writes records for the attendant (``discovery attend``), the per-host
 daemon that registers containers and renews their leases.
@@ -13,12 +13,12 @@ from contextlib import suppress
 from typing import Any, Final
 from urllib.parse import urlsplit
 
-from discovery import limits
-from discovery.containers.hooks import cni_config, cni_protocol, log, notify
-from discovery.containers.hooks.cni_protocol import PROGRAM, CniError
-from discovery.containers.hooks.records import InvalidRecord, Record, RecordDirectory, instance_id, record_key
+from discovery.base import limits
+from discovery.base.model import is_instance_id
 from discovery.containers.linux import liveness
-from discovery.model import is_instance_id
+from discovery.integrations.hooks import cni_config, cni_protocol, log, notify
+from discovery.integrations.hooks.cni_protocol import PROGRAM, CniError
+from discovery.integrations.hooks.records import InvalidRecord, Record, RecordDirectory, instance_id, record_key
 
 POLL_S: Final = 0.005
 DEL_WAIT_S: Final = 1.0

@@ -18,11 +18,11 @@ import os
 from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple
 
-from discovery import limits
-from discovery.containers.hooks.cni_protocol import ERR_INVALID_CONFIG, CniError
+from discovery.base import limits
+from discovery.base.syntax import inputs
+from discovery.base.validation import address_rules, name_rules
 from discovery.containers.model import labels, services
-from discovery.syntax import inputs
-from discovery.validation import address_rules, name_rules
+from discovery.integrations.hooks.cni_protocol import ERR_INVALID_CONFIG, CniError
 
 KEYS: Final = frozenset(
     {

@@ -12,7 +12,7 @@ import sys
 from contextlib import suppress
 from typing import Final
 
-from discovery.text import printable
+from discovery.base.text import printable
 
 SYSLOG_PATH: Final = "/dev/log"
 LINE_BYTES_MAX: Final = 2048  # less than PIPE_BUF, so a write to a writable pipe does not block

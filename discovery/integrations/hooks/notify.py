@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 import sys
 
-from discovery.containers.hooks.records import Record, RecordDirectory
+from discovery.integrations.hooks.records import Record, RecordDirectory
 
-ATTENDANT_MODULE = "discovery.cli.attend"
+ATTENDANT_MODULE = "discovery.integrations.hooks.attend"
 
 
 def report_started(records: RecordDirectory, key: str, record: Record) -> None:

@@ -15,8 +15,8 @@ import os
 import sys
 from typing import Any, Final
 
-from discovery.containers.hooks import log
-from discovery.limits import CONTAINER_HOOK_S_MAX, CONTAINER_STATE_BYTES_MAX
+from discovery.base.limits import CONTAINER_HOOK_S_MAX, CONTAINER_STATE_BYTES_MAX
+from discovery.integrations.hooks import log
 
 PROGRAM: Final = "discovery oci-hook"
 PREFIX: Final = "discovery."
@@ -96,9 +96,9 @@ def handle(state: Any, options: Options) -> str:
     Raises:
         OSError: the record cannot be written, or the attendant cannot be started.
     """
-    from discovery.containers.hooks.notify import report_started, report_stopped
-    from discovery.containers.hooks.records import Record, RecordDirectory, instance_id, record_key
     from discovery.containers.linux import liveness
+    from discovery.integrations.hooks.notify import report_started, report_stopped
+    from discovery.integrations.hooks.records import Record, RecordDirectory, instance_id, record_key
 
     id, status, annotations = str(state["id"]), state["status"], state.get("annotations") or {}
     key = record_key("oci", id)

@@ -25,8 +25,8 @@ import socket
 from collections.abc import Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
-from discovery.limits import INSTANCE_ID_CHARS_MAX
-from discovery.system import atomic_file
+from discovery.base.limits import INSTANCE_ID_CHARS_MAX
+from discovery.base.system import atomic_file
 
 DEFAULT_DIRECTORY: Final = "/run/discovery-attend"
 DIRECTORY_ENV: Final = "DISCOVERY_CONTAINERS_DIR"

@@ -11,20 +11,20 @@ from contextlib import suppress
 from typing import Final
 from urllib.parse import urlsplit
 
+from discovery.base.credentials import client_tls
+from discovery.base.retry.backoff import retry_delay_s
+from discovery.base.retry.server_list import ServerList
+from discovery.base.system import user_files
+from discovery.base.system.host import source_address
 from discovery.client import profile
 from discovery.client.http import Client, Unreachable, path
 from discovery.client.protocol import HEARTBEATS_PER_TTL
 from discovery.client.registration import Registration
 from discovery.client.servers import to_list
-from discovery.containers.hooks.records import Record, RecordDirectory
 from discovery.containers.linux import liveness, netns
 from discovery.containers.model import labels, services
 from discovery.containers.model.desired import META_ID, MOVED
-from discovery.retry.backoff import retry_delay_s
-from discovery.retry.server_list import ServerList
-from discovery.security import client_tls
-from discovery.system import user_files
-from discovery.system.host import source_address
+from discovery.integrations.hooks.records import Record, RecordDirectory
 
 IDLE_S: Final = 3600.0  # the delay when there is nothing to do
 ERROR_RETRY_S: Final = 5.0

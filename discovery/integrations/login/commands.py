@@ -7,12 +7,12 @@ from typing import Any
 
 import click
 
-from discovery import limits
+from discovery.base import limits
+from discovery.base.system import user_files
 from discovery.cli.admin.tokens import note_lasting_identities
 from discovery.cli.common import options, output
 from discovery.cli.common.command import Group, as_usage_error
 from discovery.client import http
-from discovery.system import user_files
 
 _public_file = functools.partial(click.option, type=options.UserPath(allow_dash=True), metavar="FILE")
 

@@ -6,21 +6,21 @@ from typing import Final
 
 from aiohttp import web
 
-from discovery import limits
-from discovery.access import token_lifecycle
 from discovery.api.auth import request_token
-from discovery.api.consul.protocol.request import ConsulRequest, Handler, with_plain_errors
-from discovery.api.login import issuers
-from discovery.api.login.exchange import act_as, app_of
 from discovery.api.request.context import UNCACHED_WRITE
 from discovery.api.request.facts import Fact
 from discovery.api.request.router import Endpoint, Route
 from discovery.api.schema import views
-from discovery.command import DropToken
-from discovery.consul.fields import reject
-from discovery.errors import Forbidden, Unauthorized
-from discovery.model import Token
-from discovery.registry.clocks import cluster_time
+from discovery.base import limits
+from discovery.base.access import token_lifecycle
+from discovery.base.command import DropToken
+from discovery.base.errors import Forbidden, Unauthorized
+from discovery.base.model import Token
+from discovery.cluster.catalog.fields import reject
+from discovery.cluster.registry.clocks import cluster_time
+from discovery.integrations.consul.protocol.request import ConsulRequest, Handler, with_plain_errors
+from discovery.integrations.login import issuers
+from discovery.integrations.login.exchange import act_as, app_of
 
 _DISABLED: Final = "ACL support disabled"  # clients recognize a cluster without tokens by this text
 

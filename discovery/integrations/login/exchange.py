@@ -16,24 +16,24 @@ from urllib.parse import quote
 
 from msgspec.structs import replace
 
-from discovery import limits
-from discovery.access import actors, token_lifecycle
-from discovery.access.acl import Access
 from discovery.api.auth import Authorizer
 from discovery.api.http.request_guard import RateLimiter
 from discovery.api.http.server import client_of
-from discovery.api.login import issuers, jwts, rules
-from discovery.api.login.key_urls import RETRY_S, KeyUrls
 from discovery.api.request.context import Call
-from discovery.command import DropToken, PutToken, ReplaceToken
-from discovery.conditions import Condition
-from discovery.errors import Forbidden, NotApplied, PreconditionFailed, TooLarge, TooManyRequests, Unauthorized
-from discovery.model import Token
-from discovery.registry import audit
-from discovery.registry.clocks import cluster_time
-from discovery.registry.served import ServedRegistry
-from discovery.reserved_keys.issuer_record import Issuer
-from discovery.security import tokens
+from discovery.base import limits
+from discovery.base.access import actors, token_lifecycle
+from discovery.base.access.acl import Access
+from discovery.base.command import DropToken, PutToken, ReplaceToken
+from discovery.base.conditions import Condition
+from discovery.base.credentials import tokens
+from discovery.base.errors import Forbidden, NotApplied, PreconditionFailed, TooLarge, TooManyRequests, Unauthorized
+from discovery.base.model import Token
+from discovery.base.reserved_keys.issuer_record import Issuer
+from discovery.cluster.registry import audit
+from discovery.cluster.registry.clocks import cluster_time
+from discovery.cluster.registry.served import ServedRegistry
+from discovery.integrations.login import issuers, jwts, rules
+from discovery.integrations.login.key_urls import RETRY_S, KeyUrls
 
 logger: Final = logging.getLogger("discovery.audit")
 

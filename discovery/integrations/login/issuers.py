@@ -14,13 +14,13 @@ from typing import Final
 
 import msgspec
 
-from discovery.access import token_lifecycle
-from discovery.api.login import rules
 from discovery.api.request.context import Call
-from discovery.command import DropToken
-from discovery.reserved_keys import core_keys
-from discovery.reserved_keys.issuer_record import Issuer
-from discovery.store import Store
+from discovery.base.access import token_lifecycle
+from discovery.base.command import DropToken
+from discovery.base.reserved_keys import core_keys
+from discovery.base.reserved_keys.issuer_record import Issuer
+from discovery.cluster.store import Store
+from discovery.integrations.login import rules
 
 PREFIX: Final = core_keys.ISSUERS
 _REVOCATIONS_AT_ONCE: Final = 16

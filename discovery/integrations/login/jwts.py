@@ -13,9 +13,9 @@ from collections.abc import Iterator
 from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
-from discovery import limits
-from discovery.errors import Unauthorized
-from discovery.syntax.inputs import BOM
+from discovery.base import limits
+from discovery.base.errors import Unauthorized
+from discovery.base.syntax.inputs import BOM
 
 SKEW_S: Final = 60  # how far the issuer's clock may be ahead
 RSA_BITS_MIN: Final = 2048

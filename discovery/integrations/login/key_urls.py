@@ -11,14 +11,14 @@ from typing import Final
 import aiohttp
 import msgspec
 
-from discovery import limits
-from discovery.api.login import issuers, jwts
-from discovery.command import Put
-from discovery.conditions import Condition
-from discovery.errors import RegistryError
-from discovery.registry.served import ServedRegistry
-from discovery.reserved_keys.issuer_record import Issuer
-from discovery.security import client_tls
+from discovery.base import limits
+from discovery.base.command import Put
+from discovery.base.conditions import Condition
+from discovery.base.credentials import client_tls
+from discovery.base.errors import RegistryError
+from discovery.base.reserved_keys.issuer_record import Issuer
+from discovery.cluster.registry.served import ServedRegistry
+from discovery.integrations.login import issuers, jwts
 
 TIMEOUT_S: Final = 2.0
 RETRY_S: Final = 10.0  # the shortest time between two fetches for one issuer

@@ -9,22 +9,22 @@ from typing import Final
 import msgspec
 from aiohttp import hdrs, web
 
-from discovery import limits
 from discovery.api.handlers import topics
-from discovery.api.login import issuers, jwts, key_urls, rules
-from discovery.api.login.exchange import app_of
 from discovery.api.request.context import UNCACHED_WRITE, Call
 from discovery.api.request.facts import Fact
 from discovery.api.request.router import Endpoint, Route, for_operators
 from discovery.api.schema import codec, views
 from discovery.api.schema.requests import LABEL
 from discovery.api.schema.types import DURATION, TEXT, Body, Field, Kind, list_of, nullable
-from discovery.command import Put
-from discovery.errors import Conflict, NotFound
-from discovery.registry import audit
-from discovery.registry.clocks import cluster_time
-from discovery.reserved_keys.issuer_record import Issuer
-from discovery.reserved_keys.issuer_rules import protects_nothing
+from discovery.base import limits
+from discovery.base.command import Put
+from discovery.base.errors import Conflict, NotFound
+from discovery.base.reserved_keys.issuer_record import Issuer
+from discovery.base.reserved_keys.issuer_rules import protects_nothing
+from discovery.cluster.registry import audit
+from discovery.cluster.registry.clocks import cluster_time
+from discovery.integrations.login import issuers, jwts, key_urls, rules
+from discovery.integrations.login.exchange import app_of
 
 TTL_MS_DEFAULT: Final = 3_600_000
 

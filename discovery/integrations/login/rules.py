@@ -1,4 +1,4 @@
-"""Turn the claims of a JWT into permissions. :mod:`discovery.reserved_keys.issuer_rules` has the syntax. No I/O."""
+"""Turn the claims of a JWT into permissions. ``reserved_keys.issuer_rules`` has the syntax. No I/O."""
 
 from __future__ import annotations
 
@@ -8,13 +8,20 @@ from collections.abc import Iterable, Iterator, Mapping
 from itertools import combinations
 from typing import Any, Final, NamedTuple
 
-from discovery import limits
-from discovery.access import acl
-from discovery.model import NAME, is_name
-from discovery.reserved_keys import consul_names, own_keys
-from discovery.reserved_keys.agents import PERMISSION_TARGET
-from discovery.reserved_keys.consul_names import AS_CONSUL
-from discovery.reserved_keys.issuer_rules import EVERYONE, PLACEHOLDER, Condition, claims_of, parse, protects_nothing
+from discovery.base import limits
+from discovery.base.access import acl
+from discovery.base.model import NAME, is_name
+from discovery.base.reserved_keys import catalog_names, own_keys
+from discovery.base.reserved_keys.agents import PERMISSION_TARGET
+from discovery.base.reserved_keys.catalog_names import AS_CONSUL
+from discovery.base.reserved_keys.issuer_rules import (
+    EVERYONE,
+    PLACEHOLDER,
+    Condition,
+    claims_of,
+    parse,
+    protects_nothing,
+)
 
 Claims = Mapping[str, Any]
 
@@ -81,7 +88,7 @@ def _template_fault(template: str) -> str:
     sample = PLACEHOLDER.sub("x", template)
     if re.search(r"[{}\s]", sample.removesuffix(AS_CONSUL)):
         return _SYNTAX
-    permission = consul_names.mapped_rule(sample)
+    permission = catalog_names.mapped_rule(sample)
     if permission.endswith(AS_CONSUL):
         return "can map only the name of one service, without *, as in register:default/{CLAIM} as consul"
     parsed = acl.parse_rule(permission)
@@ -141,7 +148,7 @@ def _is_reserved(rule: acl.Rule, template: str) -> bool:
     """Return whether a rule covers something that belongs to the cluster itself."""
     if rule.key is None:
         return rule.covers_any_in(PERMISSION_TARGET.namespace or "", rule.level)
-    if template.partition(":key:")[2].startswith(consul_names.KV):
+    if template.partition(":key:")[2].startswith(catalog_names.KV):
         return False
     return rule.key.startswith(own_keys.FOLDERS) or any(
         rule.covers(acl.AccessTarget(key=prefix), rule.level) for prefix in own_keys.FOLDERS
@@ -186,7 +193,7 @@ def _substitute(template: str, claims: Claims) -> str:
         if not text or "*" in text or not text.isprintable():
             raise _UnfitClaim(f"the claim {path} is not a valid name of one Consul service")
 
-    permission = consul_names.mapped_rule(PLACEHOLDER.sub(lambda match: str(values[match[1]]), template))
+    permission = catalog_names.mapped_rule(PLACEHOLDER.sub(lambda match: str(values[match[1]]), template))
     rule = acl.parse_rule(permission)
     if rule is None or len(permission) > limits.TOKEN_RULE_CHARS_MAX or (values and _is_reserved(rule, template)):
         raise _UnfitClaim(f"the claim {' or '.join(values)} selects a name that is reserved or too long")
@@ -225,7 +232,7 @@ def may_have_granted(rule: str, permission: str) -> bool:
         # A label with a digest may have lost any part of the name.
         pattern += f"(?:{_pattern(service.lower(), '.+')}|.+-[0-9a-f]{{8}})"
     elif service:
-        pattern += consul_names.label(service)
+        pattern += catalog_names.label(service)
     return re.fullmatch(pattern, permission) is not None
 
 

@@ -8,9 +8,9 @@ from typing import Any, Final
 
 import msgspec
 
-from discovery import limits, model
-from discovery.reserved_keys import consul_names
-from discovery.validation import address_rules, number_rules
+from discovery.base import limits, model
+from discovery.base.reserved_keys import catalog_names
+from discovery.base.validation import address_rules, number_rules
 
 _INVALID_ID_CHARS: Final = re.compile(r"[^A-Za-z0-9._:-]+")
 
@@ -75,6 +75,6 @@ def instance_id(name: str, path: str, *, unique: bool) -> str:
     """Return ``name`` if it is a valid ID and ``unique`` in its service. Otherwise add a digest of ``path``."""
     if unique and model.is_instance_id(name) and name.strip("."):
         return name
-    suffix = f"-{consul_names.digest(path)}"
+    suffix = f"-{catalog_names.digest(path)}"
     stem = _INVALID_ID_CHARS.sub("-", name).strip("-.") or "x"
     return stem[: limits.INSTANCE_ID_CHARS_MAX - len(suffix)] + suffix

@@ -2,10 +2,10 @@
 
 A replica that is dead or frozen cannot mark its site, so the leader does. The next connected replica removes the mark.
 
-Settings cannot have a lease, so a sync *claims* them with a key (:mod:`discovery.reserved_keys.sync_keys`). Once it
-has no leased key left, the leader deletes its claims and sets each service to what the remaining claims want. It leaves
-alone settings that an operator has changed, and those of earlier versions of the sync, which may hold no lease while
-running.
+Settings cannot have a lease, so a sync *claims* them with a key (:mod:`discovery.base.reserved_keys.sync_keys`). Once
+it has no leased key left, the leader deletes its claims and sets each service to what the remaining claims want. It
+leaves alone settings that an operator has changed, and those of earlier versions of the sync, which may hold no lease
+while running.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from typing import Final
 
 import msgspec
 
-from discovery import errors, model
-from discovery.command import Delete, DeleteService, Put, SetService, Written
-from discovery.registry.leader_loop import LeaderLoop
-from discovery.registry.service import Registry
-from discovery.reserved_keys import sync_keys
-from discovery.reserved_keys.sync_keys import ManagedSettings
-from discovery.store import Store
+from discovery.base import errors, model
+from discovery.base.command import Delete, DeleteService, Put, SetService, Written
+from discovery.base.reserved_keys import sync_keys
+from discovery.base.reserved_keys.sync_keys import ManagedSettings
+from discovery.cluster.registry.leader_loop import LeaderLoop
+from discovery.cluster.registry.service import Registry
+from discovery.cluster.store import Store
 
 logger: Final = logging.getLogger(__name__)
 

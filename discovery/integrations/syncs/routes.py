@@ -1,4 +1,4 @@
-"""``GET /api/v1/syncs``: the state of each sync, from its keys (:mod:`discovery.reserved_keys.sync_keys`)."""
+"""``GET /api/v1/syncs``: the state of each sync, from its keys (:mod:`discovery.base.reserved_keys.sync_keys`)."""
 
 from __future__ import annotations
 
@@ -8,15 +8,15 @@ from typing import Final, TypedDict
 
 from aiohttp import web
 
-from discovery import limits, model
-from discovery.access.acl import AccessTarget
 from discovery.api.http import read_budget
 from discovery.api.request.context import Call
 from discovery.api.request.router import Endpoint, Route
 from discovery.api.schema import views
-from discovery.naming import sites
-from discovery.reserved_keys import sync_keys
-from discovery.store import Store
+from discovery.base import limits, model
+from discovery.base.access.acl import AccessTarget
+from discovery.base.naming import sites
+from discovery.base.reserved_keys import sync_keys
+from discovery.cluster.store import Store
 
 
 class SyncView(TypedDict):

@@ -11,7 +11,7 @@ from typing import Final
 import httpx2
 
 from discovery import __version__
-from discovery.sync.engine.model import SourceUnavailable, excerpt
+from discovery.integrations.syncs.engine.model import SourceUnavailable, excerpt
 
 FAILURES: Final = (httpx2.HTTPError, httpx2.InvalidURL, OSError, RuntimeError)  # RuntimeError: after close()
 """The exceptions of a request that got no usable response."""

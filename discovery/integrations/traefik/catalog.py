@@ -10,20 +10,20 @@ from typing import Any, Final, cast
 
 from aiohttp import web
 
-from discovery.access import acl
-from discovery.api.consul.protocol.request import ConsulRequest
 from discovery.api.handlers.instance_search import Filters, in_namespaces
 from discovery.api.request import suspects
 from discovery.api.request.context import Call
 from discovery.api.request.pagination import in_slices
-from discovery.consul.fields import reject
-from discovery.errors import Unavailable
-from discovery.model import Instance
-from discovery.registry.topics import ANYTHING
-from discovery.registry.traefik_board import HasTraefikBoard, TraefikBoard
-from discovery.traffic import container_meta, reach, selection, traefik
-from discovery.traffic.health import is_published
-from discovery.traffic.hosts import seen_from
+from discovery.base.access import acl
+from discovery.base.errors import Unavailable
+from discovery.base.model import Instance
+from discovery.base.traffic import container_meta, reach, selection, traefik
+from discovery.base.traffic.health import is_published
+from discovery.base.traffic.hosts import seen_from
+from discovery.cluster.catalog.fields import reject
+from discovery.cluster.registry.topics import ANYTHING
+from discovery.cluster.registry.traefik_board import HasTraefikBoard, TraefikBoard
+from discovery.integrations.consul.protocol.request import ConsulRequest
 
 RULE: Final = "read:system/traefik"
 

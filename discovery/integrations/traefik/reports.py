@@ -1,4 +1,4 @@
-"""The handler with which a container tracker reports Traefik labels (:mod:`discovery.traffic.traefik`)."""
+"""The handler with which a container tracker reports Traefik labels (:mod:`discovery.base.traffic.traefik`)."""
 
 from __future__ import annotations
 
@@ -6,13 +6,13 @@ from typing import Final, cast
 
 from aiohttp import web
 
-from discovery import limits
 from discovery.api.request.context import ALREADY_VISIBLE, JSON, Call
 from discovery.api.request.token_access import speaks_for
 from discovery.api.schema.types import TEXT, Body, Field, integer_range, list_of, map_of
-from discovery.registry.traefik_board import HasTraefikBoard
-from discovery.reserved_keys.agents import PERMISSION_TARGET
-from discovery.traffic.traefik import BATCH_MAX, Offer
+from discovery.base import limits
+from discovery.base.reserved_keys.agents import PERMISSION_TARGET
+from discovery.base.traffic.traefik import BATCH_MAX, Offer
+from discovery.cluster.registry.traefik_board import HasTraefikBoard
 
 
 async def report(call: Call) -> web.StreamResponse:

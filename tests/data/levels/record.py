@@ -7,10 +7,10 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
-from discovery import command as c
-from discovery import feature_levels, limits
-from discovery.access import host_tokens, token_lifecycle
-from discovery.model import (
+from discovery.base import command as c
+from discovery.base import feature_levels, limits
+from discovery.base.access import host_tokens, token_lifecycle
+from discovery.base.model import (
     REPLICATED,
     STATUSES,
     Check,
@@ -24,11 +24,11 @@ from discovery.model import (
     Token,
     Verdict,
 )
-from discovery.reserved_keys import core_keys, openings, own_keys
-from discovery.reserved_keys.agents import SETTINGS_KEY
-from discovery.service_settings import changed
-from discovery.store import Store
-from discovery.store.tables.agent_records import keys_of
+from discovery.base.reserved_keys import core_keys, openings, own_keys
+from discovery.base.reserved_keys.agents import SETTINGS_KEY
+from discovery.base.service_settings import changed
+from discovery.cluster.store import Store
+from discovery.cluster.store.tables.agent_records import keys_of
 from harness.checkers import level_log
 
 STEPS = 1_200

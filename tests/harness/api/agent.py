@@ -6,20 +6,20 @@ import asyncio
 from pathlib import Path
 from typing import Any
 
-from discovery.access import acl
-from discovery.agent.entries import Name
-from discovery.agent.host import Host
-from discovery.agent.reconciler import Reconciler
-from discovery.agent.record_file import RecordFile
 from discovery.api.auth import Authorizer
-from discovery.checks.allowlist import Allowlist
-from discovery.checks.scripts import Scripts
-from discovery.command import Evict
-from discovery.consul import agent_membership, check_plan
-from discovery.consul.writer import CatalogWriter
-from discovery.errors import NotApplied
-from discovery.node.local_services import NodeTransport
-from discovery.reserved_keys.agents import AgentInfo
+from discovery.base.access import acl
+from discovery.base.command import Evict
+from discovery.base.errors import NotApplied
+from discovery.base.reserved_keys.agents import AgentInfo
+from discovery.cluster.catalog import agent_membership, check_plan
+from discovery.cluster.catalog.checks.allowlist import Allowlist
+from discovery.cluster.catalog.writer import CatalogWriter
+from discovery.daemon.node.local_services import NodeTransport
+from discovery.host.agent.entries import Name
+from discovery.host.agent.host import Host
+from discovery.host.agent.reconciler import Reconciler
+from discovery.host.agent.record_file import RecordFile
+from discovery.host.checks.scripts import Scripts
 
 
 class Agent:

@@ -6,11 +6,11 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from discovery.consul import check_plan, parsing, service_plan
-from discovery.consul.writer import CatalogWriter
-from discovery.reserved_keys.agents import Caller
-from discovery.reserved_keys.consul_names import CLUSTER_NODE, DATACENTER
-from discovery.reserved_keys.consul_records import ACTIVE_KINDS
+from discovery.base.reserved_keys.agents import Caller
+from discovery.base.reserved_keys.catalog_names import CLUSTER_NODE, DATACENTER
+from discovery.base.reserved_keys.catalog_records import ACTIVE_KINDS
+from discovery.cluster.catalog import check_plan, parsing, service_plan
+from discovery.cluster.catalog.writer import CatalogWriter
 
 
 def _lowered(body: dict[str, Any]) -> dict[str, Any]:

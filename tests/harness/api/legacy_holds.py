@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
-from discovery import feature_levels
-from discovery.command import SetStatus, Written
-from discovery.consul import service_plan
-from discovery.consul.planner import CatalogPlan
-from discovery.consul.reader import CatalogReader
-from discovery.traffic.health import Hold
+from discovery.base import feature_levels
+from discovery.base.command import SetStatus, Written
+from discovery.base.traffic.health import Hold
+from discovery.cluster.catalog import service_plan
+from discovery.cluster.catalog.planner import CatalogPlan
+from discovery.cluster.catalog.reader import CatalogReader
 
 
 def store_legacy_hold(registry: Any, service: str, id: str, hold: Hold) -> None:

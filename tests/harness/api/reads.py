@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 
-from discovery.traffic.hosts import Host
+from discovery.base.traffic.hosts import Host
 
 SERVICE = "/api/v1/namespaces/default/services/web"
 JSON = {"Accept": "application/json"}

@@ -8,17 +8,17 @@ from typing import Any
 
 import msgspec
 
-from discovery import errors, feature_levels, limits
-from discovery.command import Command, Failure, Idempotency, Meta, Put, StartHistory, TxnDone, Written, encode
-from discovery.feed.frames import Sample
-from discovery.lease.heartbeats import CONFLICT, MISSING, PERMANENT, Beat, HeartbeatResult, Records, summary
-from discovery.model import Instance, Lease
-from discovery.raft.protocol.status import MemberStatus, RaftStatus
-from discovery.registry.readiness import Problem
-from discovery.registry.waiters import ChangeNotifier
-from discovery.reserved_keys.agents import NEW_CLUSTER, SETTINGS_KEY, ClusterSettings
-from discovery.store import Outcome, Store
-from discovery.store.failure_text import to_exception
+from discovery.base import errors, feature_levels, limits
+from discovery.base.command import Command, Failure, Idempotency, Meta, Put, StartHistory, TxnDone, Written, encode
+from discovery.base.model import Instance, Lease
+from discovery.base.reserved_keys.agents import NEW_CLUSTER, SETTINGS_KEY, ClusterSettings
+from discovery.cluster.feed.frames import Sample
+from discovery.cluster.lease.heartbeats import CONFLICT, MISSING, PERMANENT, Beat, HeartbeatResult, Records, summary
+from discovery.cluster.raft.protocol.status import MemberStatus, RaftStatus
+from discovery.cluster.registry.readiness import Problem
+from discovery.cluster.registry.waiters import ChangeNotifier
+from discovery.cluster.store import Outcome, Store
+from discovery.cluster.store.failure_text import to_exception
 from harness.commands import registration
 
 START_MS = 1_700_000_000_000

@@ -19,9 +19,9 @@ from discovery.api import app
 from discovery.api.app import ApiSettings, make_app, serve
 from discovery.api.http.server import Server
 from discovery.api.request.router import Route, Router
-from discovery.model import Token
-from discovery.naming.zones import Zones
-from discovery.reserved_keys.agents import AgentInfo, ClientPlace
+from discovery.base.model import Token
+from discovery.base.naming.zones import Zones
+from discovery.base.reserved_keys.agents import AgentInfo, ClientPlace
 
 
 class EchoResolver:

@@ -13,12 +13,12 @@ from urllib.parse import unquote
 
 import uvloop
 
-from discovery import errors, model
 from discovery.api.app import ApiSettings
+from discovery.base import errors, model
+from discovery.base.command import Command, Failure, Register, Revoke, TxnDone, Written
 from discovery.client.protocol import API, Response
-from discovery.command import Command, Failure, Register, Revoke, TxnDone, Written
-from discovery.store import Outcome
-from discovery.store.failure_text import to_exception
+from discovery.cluster.store import Outcome
+from discovery.cluster.store.failure_text import to_exception
 from harness.api.registry import MemoryRegistry
 from harness.api.server import make_server
 

@@ -16,7 +16,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from discovery.security.client_tls import CA_VARIABLE
+from discovery.base.credentials.client_tls import CA_VARIABLE
 from harness.bench.cpu import CpuUsage, cpu_s
 from harness.bench.runner import progress
 from harness.cluster.hosts import hosts, run

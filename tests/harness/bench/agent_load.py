@@ -26,24 +26,24 @@ import msgspec
 import uvloop
 from msgspec.structs import replace
 
-from discovery import feature_levels
-from discovery.agent import entries
-from discovery.agent.entries import Correction, Entry, Name
-from discovery.agent.loop import AgentLoop
 from discovery.api.caller import AGENT, AGENT_TOKEN
 from discovery.api.edge.upstream import ATTEMPT_TIMEOUT_S
 from discovery.api.request.context import CLIENT
-from discovery.checks.results import ConsulResult, Report
-from discovery.consul import agent_membership
-from discovery.edge import feed_client
-from discovery.edge.agent import ATTEMPT_S
-from discovery.edge.replica import Replica
-from discovery.errors import NotApplied, NotFound, RegistryError
-from discovery.feed.edge_frames import LEVEL_HEADER
-from discovery.feed.server import FeedHub
-from discovery.reserved_keys import consul_records
-from discovery.reserved_keys.agents import FILE_CLIENT, HEARTBEAT_S, AgentInfo, Registration
-from discovery.system import user_files
+from discovery.base import feature_levels
+from discovery.base.errors import NotApplied, NotFound, RegistryError
+from discovery.base.reserved_keys import catalog_records
+from discovery.base.reserved_keys.agents import FILE_CLIENT, HEARTBEAT_S, AgentInfo, Registration
+from discovery.base.system import user_files
+from discovery.cluster.catalog import agent_membership
+from discovery.cluster.catalog.checks.results import ConsulResult, Report
+from discovery.cluster.feed.edge_frames import LEVEL_HEADER
+from discovery.cluster.feed.server import FeedHub
+from discovery.daemon.edge import feed_client
+from discovery.daemon.edge.agent import ATTEMPT_S
+from discovery.daemon.edge.replica import Replica
+from discovery.host.agent import entries
+from discovery.host.agent.entries import Correction, Entry, Name
+from discovery.host.agent.loop import AgentLoop
 from harness.bench.arrivals import Arrivals, delays_ms, percentile
 from harness.bench.edge_connections import Connections
 
@@ -191,7 +191,7 @@ class SimulatedEdge:
                 correction = Correction("report", name, store.history, entry.created, report)
                 await self._send("POST", f"{path}/corrections", correction, self._on_behalf_of(FILE_CLIENT))
             else:
-                result = ConsulResult(consul_records.key_of(check), check.modify, "passing", "TCP connect: Success")
+                result = ConsulResult(catalog_records.key_of(check), check.modify, "passing", "TCP connect: Success")
                 await self._send("POST", f"{path}/checks", Report(consul=(result,)))
         return False
 

@@ -7,7 +7,7 @@ from bisect import bisect_right
 from collections import Counter
 from collections.abc import Iterable, Mapping
 
-from discovery.feed import edge_frames, frames
+from discovery.cluster.feed import edge_frames, frames
 
 
 @functools.lru_cache(4_096)

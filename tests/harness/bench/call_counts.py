@@ -35,11 +35,11 @@ import uvloop
 from msgspec.structs import replace
 
 import discovery
-from discovery.agent import host
-from discovery.config import loader
-from discovery.feed import frames
-from discovery.frontend.control import Control
-from discovery.node.main import Node
+from discovery.base.config import loader
+from discovery.cluster.feed import frames
+from discovery.daemon.frontend.control import Control
+from discovery.daemon.node.main import Node
+from discovery.host.agent import host
 from discovery.supervisor.launch import NodeSettings, dns_settings
 from harness.bench.http_clusters import Request
 from harness.dev.tree import ROOT

@@ -18,10 +18,10 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Final
 
-from discovery.network.daemon.address_installer import SAVE_INTERVAL_S
-from discovery.network.kernel import conntrack
-from discovery.network.kernel.nftables import NETLINK_NETFILTER
-from discovery.system import netlink
+from discovery.base.system import netlink
+from discovery.containers.network.daemon.address_installer import SAVE_INTERVAL_S
+from discovery.containers.network.kernel import conntrack
+from discovery.containers.network.kernel.nftables import NETLINK_NETFILTER
 from harness.bench.cpu import cpu_s
 from harness.cluster.hosts import in_namespace
 from harness.cluster.processes import children

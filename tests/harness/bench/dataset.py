@@ -15,10 +15,10 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
-from discovery.command import Failure, Meta, Register, StartHistory, encode
-from discovery.model import Instance, Port
-from discovery.raft import Raft, RaftConfig
-from discovery.store import Store
+from discovery.base.command import Failure, Meta, Register, StartHistory, encode
+from discovery.base.model import Instance, Port
+from discovery.cluster.raft import Raft, RaftConfig
+from discovery.cluster.store import Store
 
 PER_SERVICE: Final = 5
 ZONE: Final = "cluster.local"

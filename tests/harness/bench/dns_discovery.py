@@ -11,8 +11,8 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Final
 
-from discovery.feed import frames
-from discovery.model import InstanceRecord, ServiceRecord
+from discovery.base.model import InstanceRecord, ServiceRecord
+from discovery.cluster.feed import frames
 from harness.bench.dns_peers import Server
 from harness.bench.dns_sample import INSTANCES, SERVICES, SUFFIX, record, records
 from harness.fakes.dns_case import query_packet

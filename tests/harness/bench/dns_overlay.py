@@ -22,11 +22,11 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from discovery.base.model import Instance
+from discovery.base.traffic import reach
+from discovery.base.traffic.hosts import Host, HostNetwork
+from discovery.cluster.feed import catalog_keys, frames
 from discovery.dns.transport.mmsg import BUFFER_COUNT
-from discovery.feed import consul_keys, frames
-from discovery.model import Instance
-from discovery.traffic import reach
-from discovery.traffic.hosts import Host, HostNetwork
 from harness.bench.dns_load import on_cpu_s
 from harness.bench.dns_sample import INSTANCES, SUFFIX, random_case, record
 from harness.cluster.requirements import PROGRAM_PYTHON
@@ -36,7 +36,7 @@ from harness.fakes.dns_worker import WAIT_S_MAX, DnsWorker, FeedNode
 ROUNDS: Final = 30
 ON_HOST: Final = "127.0.0.1"
 IN_CONTAINER: Final = "127.17.0.2"
-OWN_HOST: Final = consul_keys.own_host_instance(
+OWN_HOST: Final = catalog_keys.own_host_instance(
     Host("n1", "192.0.2.1", HostNetwork(bridges=("127.17.0.0/16",), has_overlay=True, tracks_containers=True))
 )
 _SERVICES: Final = range(ROUNDS * BUFFER_COUNT)

@@ -10,10 +10,10 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from discovery.base.model import InstanceRecord, Policy, Service, ServiceRecord
 from discovery.dns.zone.packed import PACKED_UPDATES_MAX
 from discovery.dns.zone.settings import DnsSettings
 from discovery.dns.zone.zone import Zone
-from discovery.model import InstanceRecord, Policy, Service, ServiceRecord
 from harness.bench.dns_peers import Server
 from harness.bench.dns_sample import INSTANCES, QUERIES, SERVICES, SUFFIX, address
 from harness.fakes.dns_case import Registry, instance, instance_record, query_packet, responder, service_record

@@ -6,7 +6,7 @@ import random
 from collections.abc import Callable
 from typing import Final
 
-from discovery.model import InstanceRecord
+from discovery.base.model import InstanceRecord
 from harness.fakes.dns_case import instance, instance_record, query_packet
 
 SERVICES: Final = 1000

@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple, cast
 from urllib.parse import urlsplit
 
-from discovery.security import client_tls
+from discovery.base.credentials import client_tls
 
 _LENGTH: Final = re.compile(rb"\r\ncontent-length: (\d+)", re.IGNORECASE)
 _REVISION: Final = re.compile(rb"\r\nx-registry-revision: (\d+)", re.IGNORECASE)

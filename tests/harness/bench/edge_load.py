@@ -18,10 +18,10 @@ from typing import Final
 
 import uvloop
 
-from discovery.edge.feed_client import FeedClient
-from discovery.edge.replica import Replica
-from discovery.feed.server import FeedHub
-from discovery.model import ChangeSet
+from discovery.base.model import ChangeSet
+from discovery.cluster.feed.server import FeedHub
+from discovery.daemon.edge.feed_client import FeedClient
+from discovery.daemon.edge.replica import Replica
 
 DELIVERY_TIMEOUT_S: Final = 60.0
 

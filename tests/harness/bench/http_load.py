@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from discovery.drill.workload import session
+from discovery.cli.drill.workload import session
 from harness.bench.dns_sample import INSTANCES, record
 
 SERVICES: Final = 200

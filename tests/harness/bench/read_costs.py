@@ -24,14 +24,14 @@ from unittest import mock
 import aiohttp
 import uvloop
 
-from discovery import limits
 from discovery.api import routes
-from discovery.api.consul import routes as consul
 from discovery.api.dispatch import Dispatcher
-from discovery.api.eureka import listing
-from discovery.api.eureka import routes as eureka
-from discovery.raft.driver import Driver
-from discovery.registry import readiness
+from discovery.base import limits
+from discovery.cluster.raft.driver import Driver
+from discovery.cluster.registry import readiness
+from discovery.integrations.consul import routes as consul
+from discovery.integrations.eureka import listing
+from discovery.integrations.eureka import routes as eureka
 from harness.bench import call_counts
 
 OTHERS: Final = 100  # instances at first

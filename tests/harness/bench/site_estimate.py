@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from discovery import limits
+from discovery.base import limits
 from harness.bench.report import Report
 
 SITES: Final = 20

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 import aiohttp
 
-from discovery.drill.workload import DnsProbe, Instances, Writers, running, session
+from discovery.cli.drill.workload import DnsProbe, Instances, Writers, running, session
 from harness.checkers.measures import acknowledged_since, wrong_replies
 from harness.cluster.nodes import Cluster, Node
 from harness.waiting import eventually, until

@@ -9,11 +9,11 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from discovery.command import Failure, Meta
-from discovery.model import Change, InstanceRecord, ServiceRecord
-from discovery.store import Outcome
-from discovery.store.canonical import canonical_record, canonical_settings
-from discovery.store.tables.idempotency import canonical_result
+from discovery.base.command import Failure, Meta
+from discovery.base.model import Change, InstanceRecord, ServiceRecord
+from discovery.cluster.store import Outcome
+from discovery.cluster.store.canonical import canonical_record, canonical_settings
+from discovery.cluster.store.tables.idempotency import canonical_result
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True):
@@ -28,7 +28,7 @@ class LevelLog(msgspec.Struct, frozen=True):
     """A log that starts from an empty state.
 
     Args:
-        limits: overrides for ``discovery.limits``, so that a short log reaches the limits.
+        limits: overrides for ``discovery.base.limits``, so that a short log reaches the limits.
         digest: of the state after the last entry.
     """
 

@@ -1,11 +1,11 @@
-"""Evaluate what the clients of :mod:`discovery.drill.workload` have recorded."""
+"""Evaluate what the clients of :mod:`discovery.cli.drill.workload` have recorded."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
-from discovery.drill.report.observations import NO_ANSWER, SERVFAIL, Reply, longest_gap
-from discovery.drill.workload import DnsProbe, Writers
+from discovery.cli.drill.report.observations import NO_ANSWER, SERVFAIL, Reply, longest_gap
+from discovery.cli.drill.workload import DnsProbe, Writers
 
 
 def acknowledged_since(writers: Writers, moment: float) -> int:

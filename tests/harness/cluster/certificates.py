@@ -6,9 +6,9 @@ import time
 from pathlib import Path
 from typing import Final
 
-from discovery.access import mesh
+from discovery.base.access import mesh
+from discovery.base.credentials.server_tls import TlsFiles
 from discovery.security import ca, identity
-from discovery.security.server_tls import TlsFiles
 
 _DAY_S: Final = 24 * 3600
 

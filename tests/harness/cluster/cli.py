@@ -7,8 +7,8 @@ from collections.abc import Mapping
 
 from click.testing import CliRunner, Result
 
+from discovery.base.credentials import client_tls
 from discovery.cli.root import group
-from discovery.security import client_tls
 
 
 def run_cli(

@@ -16,9 +16,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from discovery.base.credentials.node_only import refuse_services
+from discovery.base.errors import NotFound
 from discovery.client.http import Client
-from discovery.errors import NotFound
-from discovery.security.node_only import refuse_services
 from discovery.supervisor import upgrade_status
 from harness.cluster.edges import Edge
 from harness.cluster.nodes import Cluster, HttpResponse, Node, bearer

@@ -7,8 +7,8 @@ import sys
 from dataclasses import replace
 from typing import Final
 
-from discovery.drill import context
-from discovery.drill.report.evaluation import Limits
+from discovery.cli.drill import context
+from discovery.cli.drill.report.evaluation import Limits
 from harness.cluster.requirements import PROGRAM
 
 LIMIT_S: Final = 30.0

@@ -28,9 +28,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Self
 
-from discovery.access import mesh as names
+from discovery.base.access import mesh as names
+from discovery.base.credentials import client_tls
 from discovery.client.http import API, Client, Unreachable
-from discovery.security import client_tls
 from harness.cluster.hosts import in_namespace
 from harness.cluster.processes import alive, children
 from harness.cluster.requirements import require_client

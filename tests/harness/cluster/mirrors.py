@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from discovery.reserved_keys import sync_keys
+from discovery.base.reserved_keys import sync_keys
 from harness.cluster.nodes import Node
 from harness.cluster.requirements import PROGRAM
 from harness.waiting import eventually

@@ -7,7 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from discovery.drill.local_injector import ProcessTable
+from discovery.cli.drill.local_injector import ProcessTable
 from harness.cluster.light_drill import drill_command
 from harness.cluster.nodes import Cluster
 

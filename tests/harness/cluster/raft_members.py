@@ -10,7 +10,7 @@ from typing import Any, Final, Self
 
 import msgspec
 
-from discovery.raft import Raft, RaftConfig
+from discovery.cluster.raft import Raft, RaftConfig
 from harness.fakes.raft_member import ItemsMachine
 from harness.waiting import until
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from typing import Any
 
-from discovery.command import Revoke
+from discovery.base.command import Revoke
 
 SERVICES = ["web", "my_db"]
 NODES = ["h1", "h1.example", "h 2"]

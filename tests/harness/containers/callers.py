@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from discovery.traffic.reach import CLUSTER_ADDRESS
+from discovery.base.traffic.reach import CLUSTER_ADDRESS
 from harness.cluster.container_site import TIMEOUT_S
 from harness.cluster.debian_hosts import DOCKER_28, NETWORK_TOOLS, PODMAN, Host
 from harness.containers import workloads

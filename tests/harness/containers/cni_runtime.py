@@ -33,7 +33,9 @@ def plugin_folder(folder: Path) -> Path:
     program = folder / "discovery-cni"
     names = ("PYTHONPATH", "DISCOVERY_PROFILE")
     exports = "".join(f"export {name}={os.environ[name]}\n" for name in names if name in os.environ)
-    program.write_text(f"#!/bin/sh\n{exports}exec {sys.executable} -P -m discovery.cli.cni 2>>{folder}/stderr\n")
+    program.write_text(
+        f"#!/bin/sh\n{exports}exec {sys.executable} -P -m discovery.integrations.hooks.cni 2>>{folder}/stderr\n"
+    )
     program.chmod(0o755)
     return folder
 

@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from discovery.containers.hooks.records import RecordDirectory, record_key
+from discovery.integrations.hooks.records import RecordDirectory, record_key
 from harness.cluster.hosts import hosts, in_namespace
 from harness.cluster.nodes import Node
 from harness.cluster.processes import alive

@@ -18,7 +18,7 @@ from typing import Any, Final
 
 import dnslib
 
-from discovery.service_settings import BY_NAME
+from discovery.base.service_settings import BY_NAME
 from harness.cluster.hosts import in_namespace, run
 from harness.cluster.nodes import HttpResponse, Node
 from harness.cluster.requirements import require_root, require_tool

@@ -10,11 +10,11 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from discovery.network.kernel import control
-from discovery.network.model.host import HostState
-from discovery.network.model.plan import KernelPlan, Tunnel
-from discovery.network.model.targets import Attachment, Target
-from discovery.reserved_keys.overlay_blocks import OverlayHost
+from discovery.base.reserved_keys.overlay_blocks import OverlayHost
+from discovery.containers.network.kernel import control
+from discovery.containers.network.model.host import HostState
+from discovery.containers.network.model.plan import KernelPlan, Tunnel
+from discovery.containers.network.model.targets import Attachment, Target
 from harness.cluster.hosts import Hosts, hosts
 from harness.containers.bridges import Namespace
 

@@ -10,9 +10,9 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
+from discovery.base.naming.environments import namespace_in
+from discovery.base.traffic.reach import CLUSTER_ADDRESS
 from discovery.containers.model.compose import dns_name
-from discovery.naming.environments import namespace_in
-from discovery.traffic.reach import CLUSTER_ADDRESS
 from harness.cluster.container_site import TIMEOUT_S
 from harness.cluster.debian_hosts import Host
 from harness.containers import workloads

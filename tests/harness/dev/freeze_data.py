@@ -28,11 +28,11 @@ from pathlib import Path
 import msgspec
 from discovery.containers.model import overlay_files as files
 from discovery.containers.model.host_roles import HostRoles
-from discovery.network.model import access, ledger
-from discovery.network.process import calls, fences
-from discovery.traffic.calls import CallerName, HostCalls, Tally
-from discovery.traffic.projects import CallerGroup, GroupAddress, PrivateContainer
-from discovery.traffic.roles import Project, Roles
+from discovery.containers.network.model import access, ledger
+from discovery.containers.network.process import calls, fences
+from discovery.base.traffic.calls import CallerName, HostCalls, Tally
+from discovery.base.traffic.projects import CallerGroup, GroupAddress, PrivateContainer
+from discovery.base.traffic.roles import Project, Roles
 
 own = files.OverlayHost(name="e1", address="192.0.2.9", block="10.210.4.0/24")
 peer = files.OverlayHost(name="n1", address="192.0.2.1", block="10.210.5.0/24")

@@ -92,7 +92,7 @@ def commands(command: click.Command | None = None, name: str = "discovery") -> I
 
 def configuration() -> Iterator[Entry]:
     """Yield each key of the configuration file with its type and its environment variables."""
-    for option in pkgutil.resolve_name("discovery.config.schema:OPTIONS"):
+    for option in pkgutil.resolve_name("discovery.base.config.schema:OPTIONS"):
         yield f"option {option.key}", (option.kind, *option.variables)
 
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from discovery.api.consul.routes import ROUTES as CONSUL_ROUTES
-from discovery.api.eureka.routes import ROUTES as EUREKA_ROUTES
-from discovery.api.login.consul import ROUTES as LOGIN_ROUTES
 from discovery.api.request.router import Route
 from discovery.api.routes import ROUTES
+from discovery.integrations.consul.routes import ROUTES as CONSUL_ROUTES
+from discovery.integrations.eureka.routes import ROUTES as EUREKA_ROUTES
+from discovery.integrations.login.consul import ROUTES as LOGIN_ROUTES
 from harness.dev.tree import ROOT
 
 PAGE: Final = ROOT / "docs/reference/permissions.md"

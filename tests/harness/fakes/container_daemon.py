@@ -11,12 +11,12 @@ from pathlib import Path
 from typing import Any
 
 from discovery.api.app import ApiSettings, serve
+from discovery.base.traffic.calls import HostCalls
 from discovery.containers.link import API_SOCKET, LINK_SOCKET, Link, short_path
 from discovery.containers.model.host_names import HostNames
 from discovery.containers.model.messages import Greeting, Status
 from discovery.containers.model.overlay_files import Report
 from discovery.containers.model.settings import TrackerSettings
-from discovery.traffic.calls import HostCalls
 from harness.api.registry import MemoryRegistry
 from harness.api.server import make_server
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from discovery.model import Instance, Port
-from discovery.traffic.hosts import Host, HostNetwork
+from discovery.base.model import Instance, Port
+from discovery.base.traffic.hosts import Host, HostNetwork
 
 DOCKER = "172.17.0.0/16"
 

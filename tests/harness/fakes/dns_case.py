@@ -10,17 +10,17 @@ from typing import Any, NamedTuple
 
 import dnslib
 
+from discovery.base.model import Instance, InstanceRecord, KeyRecord, Port, Service, ServiceRecord
+from discovery.base.naming import sites, static_records
+from discovery.base.naming.static_records import StaticRecords
+from discovery.base.naming.zones import AliasIndex
+from discovery.base.reserved_keys import catalog_names, core_keys, sync_keys
+from discovery.cluster.feed import catalog_keys
 from discovery.dns.server import network_responder
 from discovery.dns.server.responder import Responder
 from discovery.dns.zone.origin import Origin
 from discovery.dns.zone.settings import DnsSettings
 from discovery.dns.zone.zone import Zone
-from discovery.feed import consul_keys
-from discovery.model import Instance, InstanceRecord, KeyRecord, Port, Service, ServiceRecord
-from discovery.naming import sites, static_records
-from discovery.naming.static_records import StaticRecords
-from discovery.naming.zones import AliasIndex
-from discovery.reserved_keys import consul_names, core_keys, sync_keys
 
 ZONE = "cluster.local"
 
@@ -67,8 +67,8 @@ class Registry:
             result.put_service(service)
         for spec in self.specs.values():
             result.put_instance(spec)
-        for key, record in [item for prefix in consul_keys.DNS_LOCATIONS for item in self.keys(prefix)]:
-            derived = consul_keys.dns_instance(key, record.value)
+        for key, record in [item for prefix in catalog_keys.DNS_LOCATIONS for item in self.keys(prefix)]:
+            derived = catalog_keys.dns_instance(key, record.value)
             if derived is not None:
                 result.put_instance(derived)
         return result
@@ -122,7 +122,7 @@ class Registry:
             **{key: {} for key in sorted(self.other_keys)},
             core_keys.SETTINGS: {"consul_zone": self.consul_zone},
             **{
-                f"{consul_names.QUERIES}{name}": {"name": name, **definition}
+                f"{catalog_names.QUERIES}{name}": {"name": name, **definition}
                 for name, definition in self.queries.items()
             },
         }

@@ -7,10 +7,10 @@ from collections.abc import Callable, Sequence
 
 import dnslib
 
+from discovery.base.model import Instance, Service
+from discovery.base.traffic.selection import Position
 from discovery.dns.protocol import name
 from discovery.dns.zone.settings import DnsSettings
-from discovery.model import Instance, Service
-from discovery.traffic.selection import Position
 from harness.fakes.dns_case import ZONE, Registry, query_packet, responder
 
 Answer = tuple[str, ...]

@@ -15,9 +15,9 @@ from pathlib import Path
 from types import TracebackType
 from typing import Final
 
-from discovery.feed import frames
-from discovery.model import InstanceRecord, ServiceRecord
-from discovery.security.server_tls import TlsFiles
+from discovery.base.credentials.server_tls import TlsFiles
+from discovery.base.model import InstanceRecord, ServiceRecord
+from discovery.cluster.feed import frames
 from harness.cluster.nodes import free_port
 from harness.cluster.requirements import PROGRAM_PYTHON
 from harness.waiting import POLL_S

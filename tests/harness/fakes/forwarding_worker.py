@@ -9,15 +9,15 @@ import dnslib
 import msgspec
 import pytest
 
+from discovery.base.reserved_keys import service_addresses
+from discovery.base.traffic.hosts import Host, HostNetwork
+from discovery.cluster.feed import catalog_keys
 from discovery.dns.forward import handler
 from discovery.dns.server.admission import Admission, AdmittingServer
 from discovery.dns.server.deferred import DeferringServer, IndexWaiter
 from discovery.dns.server.network_responder import NetworkResponder
 from discovery.dns.server.site_clients import ClientList
 from discovery.dns.zone.settings import DnsSettings
-from discovery.feed import consul_keys
-from discovery.reserved_keys import service_addresses
-from discovery.traffic.hosts import Host, HostNetwork
 from harness.fakes.dns_case import Registry, instance, query_packet
 
 CONTAINER, MEMBER, STRANGER = "172.17.0.5", "10.0.0.2", "10.0.0.99"
@@ -74,7 +74,7 @@ class Server:
     def keep_address(self, namespace: str, service: str) -> None:
         """Give a service an address, which outlasts its instances."""
         record = msgspec.json.encode(service_addresses.AddressRecord("10.210.255.5"))
-        carrier = consul_keys.dns_instance(service_addresses.key(namespace, service), record)
+        carrier = catalog_keys.dns_instance(service_addresses.key(namespace, service), record)
         assert carrier is not None
         self.zone.put_instance(carrier)
 

@@ -1,4 +1,4 @@
-"""A full disk for :mod:`discovery.system.atomic_file`."""
+"""A full disk for :mod:`discovery.base.system.atomic_file`."""
 
 from __future__ import annotations
 

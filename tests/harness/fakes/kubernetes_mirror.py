@@ -5,9 +5,9 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator, Sequence
 
-from discovery.sync.kubernetes.objects import Object, ReflectorStatus, Resource
-from discovery.sync.kubernetes.reflector import Reflector
-from discovery.sync.kubernetes.transport import ApiConfig
+from discovery.integrations.syncs.kubernetes.objects import Object, ReflectorStatus, Resource
+from discovery.integrations.syncs.kubernetes.reflector import Reflector
+from discovery.integrations.syncs.kubernetes.transport import ApiConfig
 from harness.waiting import eventually
 
 WAIT_S = 60.0

@@ -19,12 +19,12 @@ from typing import Any, Final
 import msgspec
 import uvloop
 
-from discovery import limits
-from discovery.command import Meta, Note, decode
-from discovery.errors import CorruptData, RegistryError
-from discovery.raft import Raft, RaftConfig
-from discovery.raft.protocol.types import RaftSettings, Role
-from discovery.raft.storage.disk import RealDisk
+from discovery.base import limits
+from discovery.base.command import Meta, Note, decode
+from discovery.base.errors import CorruptData, RegistryError
+from discovery.cluster.raft import Raft, RaftConfig
+from discovery.cluster.raft.protocol.types import RaftSettings, Role
+from discovery.cluster.raft.storage.disk import RealDisk
 
 _LINE_BYTES_MAX: Final = 1 << 24
 

@@ -8,17 +8,17 @@ from typing import Any
 
 import msgspec
 
-from discovery import feature_levels
-from discovery.command import Envelope, Meta, Note
-from discovery.command import decode as decode_command
-from discovery.errors import DiskFull
-from discovery.raft.core.engine import Engine
-from discovery.raft.core.syncobj import Core
-from discovery.raft.protocol.configuration import Change, Configuration, Member, initial_configuration
-from discovery.raft.protocol.messages import RaftMessage, decode, encode
-from discovery.raft.protocol.types import EngineStatus, Job, Output, RaftSettings, Role, run_job
-from discovery.raft.storage.snapshots import SnapshotStore
-from discovery.raft.storage.wal import Wal
+from discovery.base import feature_levels
+from discovery.base.command import Envelope, Meta, Note
+from discovery.base.command import decode as decode_command
+from discovery.base.errors import DiskFull
+from discovery.cluster.raft.core.engine import Engine
+from discovery.cluster.raft.core.syncobj import Core
+from discovery.cluster.raft.protocol.configuration import Change, Configuration, Member, initial_configuration
+from discovery.cluster.raft.protocol.messages import RaftMessage, decode, encode
+from discovery.cluster.raft.protocol.types import EngineStatus, Job, Output, RaftSettings, Role, run_job
+from discovery.cluster.raft.storage.snapshots import SnapshotStore
+from discovery.cluster.raft.storage.wal import Wal
 from harness.sim.disk import SimDisk
 
 SMALL = RaftSettings(snapshot_bytes=1 << 40, batch_bytes=2048, window_bytes=8192, chunk_bytes=256)

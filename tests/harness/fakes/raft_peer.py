@@ -6,11 +6,11 @@ import socket
 from collections.abc import Mapping
 from typing import Any, Final
 
-from discovery.feature_levels import LEVEL
-from discovery.raft.protocol import messages
-from discovery.raft.protocol.bootstrap import Announcement
-from discovery.raft.transport.pool import Transport
-from discovery.security.cert_reloader import CertReloader
+from discovery.base.credentials.cert_reloader import CertReloader
+from discovery.base.feature_levels import LEVEL
+from discovery.cluster.raft.protocol import messages
+from discovery.cluster.raft.protocol.bootstrap import Announcement
+from discovery.cluster.raft.transport.pool import Transport
 
 IDS: Final = ("n1", "n2")
 

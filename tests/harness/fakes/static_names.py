@@ -6,10 +6,10 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
-from discovery.config import static_names
-from discovery.config.schema import Config, Dns
-from discovery.naming import static_records
-from discovery.naming.static_records import StaticRecords
+from discovery.base.config import static_names
+from discovery.base.config.schema import Config, Dns
+from discovery.base.naming import static_records
+from discovery.base.naming.static_records import StaticRecords
 
 
 def load_static(

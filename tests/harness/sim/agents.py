@@ -36,9 +36,9 @@ from unittest.mock import patch
 
 import msgspec
 
-from discovery.access import host_tokens
-from discovery.consul import agent_membership
-from discovery.model import lease_text
+from discovery.base.access import host_tokens
+from discovery.base.model import lease_text
+from discovery.cluster.catalog import agent_membership
 from harness.fleet import views
 from harness.fleet.model import BEATING, COPY_AGE_S, TTL_S, Action, Model
 from harness.fleet.plan import (
@@ -566,11 +566,11 @@ def _simulated_system(simulation: AgentSimulation) -> Iterator[None]:
         "secrets.token_bytes": ids.randbytes,
         **{f"random.{name}": getattr(ids, name) for name in ("random", "sample", "shuffle", "uniform")},
         "discovery.api.edge.upstream.ResettingConnector": simulation.sockets.connector,
-        "discovery.edge.feed_client.ResettingConnector": simulation.sockets.connector,
-        "discovery.edge.feed_client.user_files": SimpleNamespace(read_token=str),
+        "discovery.daemon.edge.feed_client.ResettingConnector": simulation.sockets.connector,
+        "discovery.daemon.edge.feed_client.user_files": SimpleNamespace(read_token=str),
         "discovery.api.caller.netlink": SimpleNamespace(links=list, addresses=list),
         "aiohttp.connector.monotonic": lambda: world.now,
-        "discovery.lease.ids._lease_ids": iter(lambda: ids.getrandbits(62) + 1, 0),
+        "discovery.cluster.lease.ids._lease_ids": iter(lambda: ids.getrandbits(62) + 1, 0),
         "discovery.api.http.server.Connection.is_abandoned": lambda c: not c.transport or c.transport.has_peer_closed,
     }
     logger = logging.getLogger("discovery")

@@ -8,12 +8,12 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from discovery.command import Idempotency, Put, Register, Written, encode
-from discovery.model import Instance
+from discovery.base.command import Idempotency, Put, Register, Written, encode
+from discovery.base.model import Instance
 from harness.sim.invariants import Violation
 
 if TYPE_CHECKING:
-    from discovery.store import Store
+    from discovery.cluster.store import Store
     from harness.sim.invariants import Invariants
     from harness.sim.network import World
     from harness.sim.node import SimNode

@@ -16,12 +16,12 @@ from msgspec.structs import replace
 from discovery.containers.linux.pidfd import ProcessGone
 from discovery.containers.model.container import Container, EngineNetwork, parse_inspection
 from discovery.containers.model.releases import Release
+from discovery.containers.network.kernel.call_counts import Readings
+from discovery.containers.network.kernel.control import TIMEOUT_S
+from discovery.containers.network.model.calls import Call
+from discovery.containers.network.model.host import INTERFACE, HostState, Link
+from discovery.containers.network.model.plan import KernelPlan, destinations
 from discovery.containers.tracker.engine import Event, Summary
-from discovery.network.kernel.call_counts import Readings
-from discovery.network.kernel.control import TIMEOUT_S
-from discovery.network.model.calls import Call
-from discovery.network.model.host import INTERFACE, HostState, Link
-from discovery.network.model.plan import KernelPlan, destinations
 from harness.containers.samples import inspection
 from harness.sim.event_loop import SimLoop
 from harness.sim.network import World

@@ -28,21 +28,21 @@ from unittest.mock import patch
 import msgspec
 
 from discovery.api.app import ApiSettings
-from discovery.command import Evict, Put
-from discovery.config.schema import Config, Containers
+from discovery.base.command import Evict, Put
+from discovery.base.config.schema import Config, Containers
+from discovery.base.model import Instance, Lease
+from discovery.base.reserved_keys import service_addresses
+from discovery.base.reserved_keys.agents import ClusterSettings, liveness_key
+from discovery.base.reserved_keys.core_keys import NODES
+from discovery.base.traffic.reach import CLUSTER_ADDRESS
+from discovery.cluster.store import Outcome
 from discovery.containers.model import overlay_files
+from discovery.containers.network.daemon.address_allocator import AddressAllocator
+from discovery.containers.network.daemon.address_installer import AddressInstaller
+from discovery.containers.network.process.main import Overlay
 from discovery.containers.tracker import main as tracker
-from discovery.frontend.container_link import ContainerLink
-from discovery.model import Instance, Lease
-from discovery.network.daemon.address_allocator import AddressAllocator
-from discovery.network.daemon.address_installer import AddressInstaller
-from discovery.network.process.main import Overlay
-from discovery.reserved_keys import service_addresses
-from discovery.reserved_keys.agents import ClusterSettings, liveness_key
-from discovery.reserved_keys.core_keys import NODES
-from discovery.store import Outcome
+from discovery.daemon.frontend.container_link import ContainerLink
 from discovery.supervisor.launch import NodeSettings
-from discovery.traffic.reach import CLUSTER_ADDRESS
 from harness.api.registry import MemoryRegistry
 from harness.api.server import make_server
 from harness.sim.container_host import ENGINE_URL, HOST_ADDRESS, Hang, Process, SimEngine, SimKernel
@@ -145,11 +145,11 @@ class ContainerSimulation:
             "discovery.api.http.server.Connection.is_abandoned": lambda c: (
                 not c.transport or c.transport.has_peer_closed
             ),
-            "discovery.frontend.container_link._listening": lambda path: None,
-            "discovery.system.state_file.atomic_file": SimpleNamespace(write=self._write, PUBLIC=None),
+            "discovery.daemon.frontend.container_link._listening": lambda path: None,
+            "discovery.base.system.state_file.atomic_file": SimpleNamespace(write=self._write, PUBLIC=None),
             "discovery.containers.tracker.inventory.Engine": lambda *_, **__: self.engine,
-            "discovery.network.process.main.control": self.kernel,
-            "discovery.network.kernel.changes.followers": self._follow_links,
+            "discovery.containers.network.process.main.control": self.kernel,
+            "discovery.containers.network.kernel.changes.followers": self._follow_links,
             f"{pidfd}.is_in_container_cgroup": lambda *_: True,
             f"{pidfd}.is_pid_reused": lambda *_: False,
             f"{pidfd}.ProcessWatch": self.engine.watch,

@@ -15,7 +15,7 @@ import random
 from collections.abc import Callable
 from typing import Final
 
-from discovery.errors import DiskFull
+from discovery.base.errors import DiskFull
 
 BLOCK_BYTES: Final = 512
 
@@ -74,7 +74,7 @@ class _File:
 
 
 class SimDisk:
-    """One node's data directory. Implements ``discovery.raft.storage.disk.Disk``."""
+    """One node's data directory. Implements ``discovery.cluster.raft.storage.disk.Disk``."""
 
     def __init__(self, rng: random.Random, *, skip_syncs: bool = False) -> None:
         """Create an empty disk. With ``skip_syncs``, file syncs do nothing, as if the program had omitted them."""

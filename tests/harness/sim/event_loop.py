@@ -8,7 +8,7 @@ from collections.abc import Callable
 from contextvars import Context
 from typing import Any, Final
 
-from discovery.errors import RegistryError
+from discovery.base.errors import RegistryError
 from harness.sim.network import World
 
 _TIMER_LATENCY_S: Final = 1e-4

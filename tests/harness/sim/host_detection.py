@@ -8,9 +8,9 @@ import random
 from collections.abc import Callable
 from functools import partial
 
-from discovery.liveness.host_detector import REPORT_S, TICK_S, HostDetector, Report
-from discovery.liveness.host_probes import Endpoint, Response
-from discovery.liveness.kernel import OVERDUE_S, PROBE_S
+from discovery.host.liveness.host_detector import REPORT_S, TICK_S, HostDetector, Report
+from discovery.host.liveness.host_probes import Endpoint, Response
+from discovery.host.liveness.kernel import OVERDUE_S, PROBE_S
 
 
 class Site:

@@ -16,46 +16,46 @@ from typing import Any, Final
 
 import msgspec
 
-from discovery import feature_levels, limits
-from discovery.access import acl
-from discovery.agent.host import Host
-from discovery.agent.loop import AgentLoop
-from discovery.agent.reconciler import Reconciler
-from discovery.agent.record_file import RecordFile
-from discovery.agent.service import LocalServices
-from discovery.agent.transport import Transport
 from discovery.api import app, auth
 from discovery.api.agents import check_results
 from discovery.api.edge.forwarder import Link
 from discovery.api.edge.upstream import Upstream
 from discovery.api.http import read_budget
-from discovery.checks.allowlist import Allowlist, Privileges
-from discovery.checks.results import ProbeResult, Report
-from discovery.checks.runner import Backend, Runner
-from discovery.command import Meta, Put
-from discovery.config.schema import Config
-from discovery.consul.active_checks import StoredChecks
-from discovery.consul.check_reaper import CheckReaper
+from discovery.base import feature_levels, limits
+from discovery.base.access import acl
+from discovery.base.command import Meta, Put
+from discovery.base.config.schema import Config
+from discovery.base.credentials import tokens
+from discovery.base.errors import NotApplied
+from discovery.base.model import Check, Token
+from discovery.base.reserved_keys.agents import NEW_CLUSTER, SETTINGS_KEY, AgentInfo
+from discovery.base.system.tasks import BackgroundTasks
+from discovery.cluster.catalog.active_checks import StoredChecks
+from discovery.cluster.catalog.check_reaper import CheckReaper
+from discovery.cluster.catalog.checks.allowlist import Allowlist, Privileges
+from discovery.cluster.catalog.checks.results import ProbeResult, Report
+from discovery.cluster.feed import edge_frames
+from discovery.cluster.feed.server import FeedHub
+from discovery.cluster.raft.protocol.status import MemberStatus
+from discovery.cluster.raft.protocol.types import RaftStatus
+from discovery.cluster.registry.service import Registry
+from discovery.cluster.store import Outcome, Store
+from discovery.daemon.edge import main as edge_main
+from discovery.daemon.edge.agent import ClusterClient
+from discovery.daemon.edge.feed_client import FeedClient
+from discovery.daemon.edge.local_services import EdgeTransport
+from discovery.daemon.edge.replica import Replica
+from discovery.daemon.node.agent import NodeAgent
+from discovery.daemon.node.local_services import NodeTransport
 from discovery.dns.lookup.resolver import Resolver
 from discovery.dns.zone.settings import DnsSettings
-from discovery.edge import main as edge_main
-from discovery.edge.agent import ClusterClient
-from discovery.edge.feed_client import FeedClient
-from discovery.edge.local_services import EdgeTransport
-from discovery.edge.replica import Replica
-from discovery.errors import NotApplied
-from discovery.feed import edge_frames
-from discovery.feed.server import FeedHub
-from discovery.model import Check, Token
-from discovery.node.agent import NodeAgent
-from discovery.node.local_services import NodeTransport
-from discovery.raft.protocol.status import MemberStatus
-from discovery.raft.protocol.types import RaftStatus
-from discovery.registry.service import Registry
-from discovery.reserved_keys.agents import NEW_CLUSTER, SETTINGS_KEY, AgentInfo
-from discovery.security import tokens
-from discovery.store import Outcome, Store
-from discovery.system.tasks import BackgroundTasks
+from discovery.host.agent.host import Host
+from discovery.host.agent.loop import AgentLoop
+from discovery.host.agent.reconciler import Reconciler
+from discovery.host.agent.record_file import RecordFile
+from discovery.host.agent.service import LocalServices
+from discovery.host.agent.transport import Transport
+from discovery.host.checks.runner import Backend, Runner
 from harness.sim.event_loop import SimLoop
 from harness.sim.invariants import Invariants
 from harness.sim.node import SimNode
@@ -123,7 +123,7 @@ class Machine:
         self.on_event: Callable[[], None] = lambda: None
 
     async def attempt(self, check: Check, host: str, privileges: Privileges, **options: bool) -> ProbeResult:
-        """Probe a port of this host, in place of :class:`discovery.checks.probes.Prober`."""
+        """Probe a port of this host, in place of :class:`discovery.host.checks.probes.Prober`."""
         if rule := Allowlist().violation(host, privileges):
             return ProbeResult("critical", rule, forbidden=True)
         await asyncio.sleep(self.sockets.latency_s())

@@ -25,9 +25,9 @@ from contextlib import contextmanager
 from itertools import combinations
 from typing import TYPE_CHECKING, Any, Final
 
-from discovery.command import Checkpoint, Evict, Meta, Written
-from discovery.errors import NotApplied
-from discovery.raft.protocol.messages import AppendEntries, NextIndex, ReadIndexReply
+from discovery.base.command import Checkpoint, Evict, Meta, Written
+from discovery.base.errors import NotApplied
+from discovery.cluster.raft.protocol.messages import AppendEntries, NextIndex, ReadIndexReply
 from harness.sim.store_invariants import (
     ChangeSetEquality,
     ExactlyOnce,
@@ -40,9 +40,9 @@ from harness.sim.store_invariants import (
 )
 
 if TYPE_CHECKING:
-    from discovery.command import Envelope
-    from discovery.raft.protocol.types import Output
-    from discovery.store import Outcome, Store
+    from discovery.base.command import Envelope
+    from discovery.cluster.raft.protocol.types import Output
+    from discovery.cluster.store import Outcome, Store
     from harness.sim.network import Network, World
     from harness.sim.node import SimNode
 

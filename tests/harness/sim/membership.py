@@ -17,7 +17,7 @@ from typing import Any, Final
 
 import msgspec
 
-from discovery.raft.protocol.configuration import (
+from discovery.cluster.raft.protocol.configuration import (
     Add,
     Admit,
     Change,
@@ -26,7 +26,7 @@ from discovery.raft.protocol.configuration import (
     Remove,
     initial_configuration,
 )
-from discovery.raft.protocol.types import Output
+from discovery.cluster.raft.protocol.types import Output
 from harness.sim.disk import SimDisk
 from harness.sim.invariants import Violation
 from harness.sim.membership_invariants import MemberInvariants

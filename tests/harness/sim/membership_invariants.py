@@ -9,7 +9,7 @@ from __future__ import annotations
 from itertools import combinations
 from typing import Final
 
-from discovery.raft.protocol.configuration import Configuration
+from discovery.cluster.raft.protocol.configuration import Configuration
 from harness.sim.invariants import LIVENESS_S, Invariants, Violation, is_working_leader
 from harness.sim.network import Network, World
 from harness.sim.node import SimNode

@@ -13,26 +13,26 @@ from unittest.mock import patch
 
 import msgspec
 
-from discovery import command as commands
-from discovery.command import Evict, Meta
-from discovery.errors import NotApplied
-from discovery.lease.carryover import Carryover
-from discovery.lease.checkpoints import Checkpointer
-from discovery.lease.evictions import Evictor
-from discovery.lease.heartbeats import Beat, HeartbeatService
-from discovery.lease.lessor import ExpiredLease, LeaseClock, Lessor
-from discovery.model import ChangeSet
-from discovery.raft.core import engine
-from discovery.raft.core.conf_change import ConfChanges
-from discovery.raft.core.engine import Engine
-from discovery.raft.core.prevote import PreVoter
-from discovery.raft.core.syncobj import LEADER, Core
-from discovery.raft.protocol.configuration import Change
-from discovery.raft.protocol.entries import LogClock
-from discovery.raft.protocol.messages import AppendEntries, NextIndex, PreVote, RaftMessage, ResponseVote
-from discovery.raft.protocol.types import Output
-from discovery.registry.service import Registry
-from discovery.store import Outcome
+from discovery.base import command as commands
+from discovery.base.command import Evict, Meta
+from discovery.base.errors import NotApplied
+from discovery.base.model import ChangeSet
+from discovery.cluster.lease.carryover import Carryover
+from discovery.cluster.lease.checkpoints import Checkpointer
+from discovery.cluster.lease.evictions import Evictor
+from discovery.cluster.lease.heartbeats import Beat, HeartbeatService
+from discovery.cluster.lease.lessor import ExpiredLease, LeaseClock, Lessor
+from discovery.cluster.raft.core import engine
+from discovery.cluster.raft.core.conf_change import ConfChanges
+from discovery.cluster.raft.core.engine import Engine
+from discovery.cluster.raft.core.prevote import PreVoter
+from discovery.cluster.raft.core.syncobj import LEADER, Core
+from discovery.cluster.raft.protocol.configuration import Change
+from discovery.cluster.raft.protocol.entries import LogClock
+from discovery.cluster.raft.protocol.messages import AppendEntries, NextIndex, PreVote, RaftMessage, ResponseVote
+from discovery.cluster.raft.protocol.types import Output
+from discovery.cluster.registry.service import Registry
+from discovery.cluster.store import Outcome
 from harness.sim.node import SimNode
 from harness.sim.probes import ProbedRegistry
 from harness.sim.runner import Plan, Simulation
@@ -403,7 +403,7 @@ def mutant_simulation(
     Args:
         core, node, engine_type: the subclasses to use.
         registry: a mutant of the registry or one of its parts; see :func:`mutated`.
-        parts: replacements for names in :mod:`discovery.raft.core.engine`.
+        parts: replacements for names in :mod:`discovery.cluster.raft.core.engine`.
         kind: the base simulation class.
     """
 

@@ -16,7 +16,7 @@ from typing import Final, Protocol
 
 import msgspec
 
-from discovery.raft.protocol import messages as codec
+from discovery.cluster.raft.protocol import messages as codec
 
 _DIAL_S: Final = (0.05, 0.2)
 

@@ -7,15 +7,15 @@ from collections.abc import Awaitable, Callable, Hashable
 from functools import partial
 from typing import Any, Final
 
-from discovery.errors import DiskFull, RegistryError
-from discovery.lease.lessor import STALL_S
-from discovery.raft.core.engine import Engine
-from discovery.raft.core.syncobj import Core
-from discovery.raft.protocol.configuration import Configuration
-from discovery.raft.protocol.messages import AppRequest, AppResponse, Message, RaftMessage
-from discovery.raft.protocol.types import Job, Output, RaftSettings, run_job
-from discovery.raft.storage.snapshots import SnapshotStore
-from discovery.raft.storage.wal import Wal
+from discovery.base.errors import DiskFull, RegistryError
+from discovery.cluster.lease.lessor import STALL_S
+from discovery.cluster.raft.core.engine import Engine
+from discovery.cluster.raft.core.syncobj import Core
+from discovery.cluster.raft.protocol.configuration import Configuration
+from discovery.cluster.raft.protocol.messages import AppRequest, AppResponse, Message, RaftMessage
+from discovery.cluster.raft.protocol.types import Job, Output, RaftSettings, run_job
+from discovery.cluster.raft.storage.snapshots import SnapshotStore
+from discovery.cluster.raft.storage.wal import Wal
 from harness.sim.disk import SimDisk
 from harness.sim.event_loop import SimLoop
 from harness.sim.invariants import Invariants

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from discovery.command import Envelope, Meta, decode
-from discovery.feed.server import FeedHub
-from discovery.lease.lessor import Lessor
-from discovery.model import ChangeSet
-from discovery.raft.protocol.types import Role
-from discovery.registry.service import Registry
-from discovery.store import Outcome, Store
-from discovery.store.tables.leases import LeaseRecord
+from discovery.base.command import Envelope, Meta, decode
+from discovery.base.model import ChangeSet
+from discovery.cluster.feed.server import FeedHub
+from discovery.cluster.lease.lessor import Lessor
+from discovery.cluster.raft.protocol.types import Role
+from discovery.cluster.registry.service import Registry
+from discovery.cluster.store import Outcome, Store
+from discovery.cluster.store.tables.leases import LeaseRecord
 
 if TYPE_CHECKING:
     from harness.sim.node import SimNode

@@ -8,13 +8,13 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from discovery import limits
-from discovery.errors import InvalidInput, NotApplied, OutcomeUnknown, Unavailable
-from discovery.raft.admin import Admin
-from discovery.raft.pending_calls import PendingCalls
-from discovery.raft.protocol.messages import AppRequest, AppResponse
-from discovery.raft.protocol.types import RaftSettings, RaftStatus
-from discovery.raft.transport.rpc import Handler, Rpc
+from discovery.base import limits
+from discovery.base.errors import InvalidInput, NotApplied, OutcomeUnknown, Unavailable
+from discovery.cluster.raft.admin import Admin
+from discovery.cluster.raft.pending_calls import PendingCalls
+from discovery.cluster.raft.protocol.messages import AppRequest, AppResponse
+from discovery.cluster.raft.protocol.types import RaftSettings, RaftStatus
+from discovery.cluster.raft.transport.rpc import Handler, Rpc
 from harness.sim.store_invariants import Violation
 
 if TYPE_CHECKING:
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 class SimRaft:
-    """The :class:`discovery.lease.leadership.Consensus` of one simulated process."""
+    """The :class:`discovery.cluster.lease.leadership.Consensus` of one simulated process."""
 
     admin: Admin  # never set: the simulated operator calls the engine
 

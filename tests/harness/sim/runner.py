@@ -17,8 +17,8 @@ from unittest.mock import patch
 
 import msgspec
 
-from discovery import limits
-from discovery.lease import checkpoints, lessor
+from discovery.base import limits
+from discovery.cluster.lease import checkpoints, lessor
 from harness.sim.clients import Clients
 from harness.sim.faults import DEFAULT_WEIGHTS, FaultInjector, Weights, draw_faults
 from harness.sim.invariants import Invariants, Violation

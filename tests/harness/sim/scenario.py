@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from discovery.command import Register, Written, encode
-from discovery.model import Instance
+from discovery.base.command import Register, Written, encode
+from discovery.base.model import Instance
 from harness.sim.node import SimNode
 from harness.sim.runner import Plan, Simulation
 

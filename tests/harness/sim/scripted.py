@@ -6,13 +6,13 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any, NamedTuple
 
-from discovery import feature_levels
-from discovery.command import Command, Envelope, Failure, Meta, StartHistory, decode, encode
-from discovery.errors import NotApplied, OutcomeUnknown
-from discovery.feed.server import FeedHub
-from discovery.raft.protocol.status import MemberStatus, RaftStatus
-from discovery.registry.service import Registry
-from discovery.store import Store
+from discovery.base import feature_levels
+from discovery.base.command import Command, Envelope, Failure, Meta, StartHistory, decode, encode
+from discovery.base.errors import NotApplied, OutcomeUnknown
+from discovery.cluster.feed.server import FeedHub
+from discovery.cluster.raft.protocol.status import MemberStatus, RaftStatus
+from discovery.cluster.registry.service import Registry
+from discovery.cluster.store import Store
 from harness.sim.event_loop import SimLoop
 from harness.sim.network import World
 

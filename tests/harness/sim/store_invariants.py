@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from discovery.command import Failure, Written
-from discovery.errors import Compacted, Unavailable
+from discovery.base.command import Failure, Written
+from discovery.base.errors import Compacted, Unavailable
 
 if TYPE_CHECKING:
-    from discovery.command import Meta
-    from discovery.model import ChangeSet
-    from discovery.store import Outcome, Store
+    from discovery.base.command import Meta
+    from discovery.base.model import ChangeSet
+    from discovery.cluster.store import Outcome, Store
     from harness.sim.network import Network
     from harness.sim.node import SimNode
 

@@ -20,7 +20,7 @@ from typing import Any, Final, NamedTuple
 import aiohttp
 import dnslib
 
-from discovery.reserved_keys import agents
+from discovery.base.reserved_keys import agents
 from harness.cluster.nodes import HOST, Node, bearer
 from harness.cluster.xds_client import EndpointStream
 

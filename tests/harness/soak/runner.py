@@ -16,8 +16,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from discovery import limits
-from discovery.raft.storage.wal_format import is_segment_name
+from discovery.base import limits
+from discovery.cluster.raft.storage.wal_format import is_segment_name
 from harness.bench.cpu import node_cpu_s
 from harness.bench.report import Report
 from harness.bench.runner import reporting

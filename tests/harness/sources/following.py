@@ -8,9 +8,9 @@ import threading
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
-from discovery.reserved_keys import sync_keys
-from discovery.sync.engine.adapter import Adapter, Entry, Record, Unreadable
-from discovery.sync.engine.model import Key, SourceUnavailable
+from discovery.base.reserved_keys import sync_keys
+from discovery.integrations.syncs.engine.adapter import Adapter, Entry, Record, Unreadable
+from discovery.integrations.syncs.engine.model import Key, SourceUnavailable
 from harness.cluster.mirrors import instances
 from harness.cluster.nodes import Node
 from harness.cluster.requirements import PROGRAM

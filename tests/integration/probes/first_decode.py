@@ -8,11 +8,11 @@ from concurrent.futures import ThreadPoolExecutor
 
 import msgspec
 
-from discovery.errors import CorruptData
-from discovery.store.snapshot import backup
-from discovery.sync.kubernetes.credentials import PLUGIN_VERSIONS, ExecPlugin
-from discovery.sync.kubernetes.source import Cluster, ObjectCache
-from discovery.sync.kubernetes.transport import ApiConfig
+from discovery.base.errors import CorruptData
+from discovery.cluster.store.snapshot import backup
+from discovery.integrations.syncs.kubernetes.credentials import PLUGIN_VERSIONS, ExecPlugin
+from discovery.integrations.syncs.kubernetes.source import Cluster, ObjectCache
+from discovery.integrations.syncs.kubernetes.transport import ApiConfig
 from harness.fakes.kubernetes import ApiServer, Fault, error, event, pod, status
 from harness.waiting import eventually
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import sys
 
-from discovery import cli, limits
+from discovery import cli
+from discovery.base import limits
 from discovery.supervisor import watchdog
 
 limits.CHILD_SILENT_S_MAX = 4.0  # type: ignore[misc]

@@ -7,7 +7,7 @@ import os
 import sys
 
 from discovery import cli
-from discovery.config import loader
+from discovery.base.config import loader
 from discovery.supervisor import STARTUP_VARIABLE, launch, main, start
 
 

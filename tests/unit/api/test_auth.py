@@ -8,13 +8,13 @@ from typing import Any, Final
 
 import pytest
 
-from discovery.access.acl import LEVEL, global_access
 from discovery.api.auth import Authorizer
-from discovery.api.consul.routes import ROUTES as CONSUL
 from discovery.api.request.router import Endpoint, Route
 from discovery.api.routes import ROUTES
-from discovery.command import DropToken, PutToken
-from discovery.security import tokens
+from discovery.base.access.acl import LEVEL, global_access
+from discovery.base.command import DropToken, PutToken
+from discovery.base.credentials import tokens
+from discovery.integrations.consul.routes import ROUTES as CONSUL
 from harness.api.server import serving
 from harness.dev import permissions
 

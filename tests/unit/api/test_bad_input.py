@@ -11,8 +11,8 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from discovery import limits
 from discovery.api.schema import requests
+from discovery.base import limits
 from harness.api.server import serving
 from harness.scale import scaled
 

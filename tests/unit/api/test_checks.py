@@ -7,15 +7,15 @@ import base64
 import msgspec
 import pytest
 
-from discovery.checks.allowlist import Allowlist
-from discovery.checks.evaluator import Evaluator
-from discovery.checks.results import ConsulResult, ProbeResult, Report
-from discovery.checks.scheduler import Scheduler
-from discovery.command import Delete
-from discovery.consul.active_checks import StoredChecks
-from discovery.model import Verdict
-from discovery.reserved_keys import consul_names, core_keys
-from discovery.reserved_keys.agents import Caller, liveness_key
+from discovery.base.command import Delete
+from discovery.base.model import Verdict
+from discovery.base.reserved_keys import catalog_names, core_keys
+from discovery.base.reserved_keys.agents import Caller, liveness_key
+from discovery.cluster.catalog.active_checks import StoredChecks
+from discovery.cluster.catalog.checks.allowlist import Allowlist
+from discovery.cluster.catalog.checks.results import ConsulResult, ProbeResult, Report
+from discovery.host.checks.evaluator import Evaluator
+from discovery.host.checks.scheduler import Scheduler
 from harness.api.cluster_wide_ids import store_service
 
 pytestmark = pytest.mark.usefixtures("agent_scope")
@@ -41,7 +41,7 @@ async def consul(client, id="a", name="web", **check):
 
 
 def active(registry, id="a"):
-    (key,) = (key for key, _ in registry.store.keys(consul_names.CHECKS) if key.endswith(f"/service:{id}"))
+    (key,) = (key for key, _ in registry.store.keys(catalog_names.CHECKS) if key.endswith(f"/service:{id}"))
     return SOURCE.load(registry.store, key)
 
 
@@ -152,7 +152,7 @@ async def test_failing_node_check_takes_out_the_services_of_its_agent(client, ed
     assert (
         await edge.request("PUT", "/v1/agent/check/register", {"Name": "ssh", "Status": "passing", **TCP})
     ).status == 200
-    check = SOURCE.load(registry.store, core_keys.key(consul_names.CHECKS, "", "e1", "ssh"))
+    check = SOURCE.load(registry.store, core_keys.key(catalog_names.CHECKS, "", "e1", "ssh"))
     assert ready(registry) == 2
     await post(client, consul=(ConsulResult(check.key, check.revision, "critical", "refused"),))
     assert ready(registry) == 1

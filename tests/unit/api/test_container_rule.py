@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from discovery import feature_levels
-from discovery.access import host_tokens, join_token
-from discovery.command import Failure, PutToken
-from discovery.model import lease_text
-from discovery.security import tokens
+from discovery.base import feature_levels
+from discovery.base.access import host_tokens, join_token
+from discovery.base.command import Failure, PutToken
+from discovery.base.credentials import tokens
+from discovery.base.model import lease_text
 from harness.api.registry import MemoryRegistry
 from harness.api.server import serving
 

@@ -5,15 +5,15 @@ import contextlib
 import pytest
 from msgspec.structs import replace
 
+from discovery.base.traffic import hosts
 from discovery.client import async_http
+from discovery.cluster.registry.agent_directory import AgentDirectory
+from discovery.cluster.store import Store
 from discovery.containers.model.desired import Claim
 from discovery.containers.tracker.plan import DIED, Cause
 from discovery.containers.tracker.reconciler import Reconciler
 from discovery.containers.tracker.tasks import TrackerTasks
 from discovery.containers.tracker.telemetry import Telemetry
-from discovery.registry.agent_directory import AgentDirectory
-from discovery.store import Store
-from discovery.traffic import hosts
 from harness.api.agent import Agent
 from harness.api.server import serving
 from harness.waiting import until

@@ -9,18 +9,18 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from discovery import feature_levels, limits
-from discovery.access import host_tokens
-from discovery.agent import entries
-from discovery.agent.entries import Correction, Name
 from discovery.api import auth
-from discovery.command import Deregister, DropToken, Put, PutToken, Stage, Switch
-from discovery.feed import edge_frames
-from discovery.model import lease_text
-from discovery.node.setting_defaults import SettingDefaults
-from discovery.reserved_keys import edge_keys
-from discovery.reserved_keys.agents import FILE_CLIENT, SETTINGS_KEY, liveness_key
-from discovery.security import tokens
+from discovery.base import feature_levels, limits
+from discovery.base.access import host_tokens
+from discovery.base.command import Deregister, DropToken, Put, PutToken, Stage, Switch
+from discovery.base.credentials import tokens
+from discovery.base.model import lease_text
+from discovery.base.reserved_keys import edge_keys
+from discovery.base.reserved_keys.agents import FILE_CLIENT, SETTINGS_KEY, liveness_key
+from discovery.cluster.feed import edge_frames
+from discovery.daemon.node.setting_defaults import SettingDefaults
+from discovery.host.agent import entries
+from discovery.host.agent.entries import Correction, Name
 from harness.api.server import serving
 from harness.waiting import until
 

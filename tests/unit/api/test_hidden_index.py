@@ -2,7 +2,7 @@
 
 import pytest
 
-from discovery.security import tokens
+from discovery.base.credentials import tokens
 from harness.api.server import serving
 
 PATHS = [

@@ -6,9 +6,9 @@ import asyncio
 
 import pytest
 
-from discovery.command import MarkHost, MarkPorts, PortState
-from discovery.consul import agent_membership
-from discovery.reserved_keys.agents import AgentInfo
+from discovery.base.command import MarkHost, MarkPorts, PortState
+from discovery.base.reserved_keys.agents import AgentInfo
+from discovery.cluster.catalog import agent_membership
 from harness.api.agent import Agent
 from harness.api.server import serving
 from harness.waiting import until

@@ -13,32 +13,32 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from discovery import feature_levels, limits
-from discovery.agent import client_requests
-from discovery.agent.record_file import RecordFile
-from discovery.agent.service import LocalServices
 from discovery.api.agents import check_results
-from discovery.checks.allowlist import Allowlist
-from discovery.checks.runner import Backend, Runner
+from discovery.base import feature_levels, limits
+from discovery.base.command import Deregister, DropToken, PutToken, Register, SetHold, SetHostMaintenance, SetStatus
+from discovery.base.config.schema import Config
+from discovery.base.credentials import tokens
+from discovery.base.errors import NotApplied, OutcomeUnknown
+from discovery.base.retry import server_list
+from discovery.base.traffic import hosts
+from discovery.cli.explain.facts import Facts
+from discovery.cli.explain.instances import report
+from discovery.cli.explain.target import Target
 from discovery.client import AsyncClient, async_http
-from discovery.command import Deregister, DropToken, PutToken, Register, SetHold, SetHostMaintenance, SetStatus
-from discovery.config.schema import Config
-from discovery.consul import service_plan
-from discovery.consul.active_checks import StoredChecks
-from discovery.consul.writer import CatalogWriter
+from discovery.cluster.catalog import service_plan
+from discovery.cluster.catalog.active_checks import StoredChecks
+from discovery.cluster.catalog.checks.allowlist import Allowlist
+from discovery.cluster.catalog.writer import CatalogWriter
+from discovery.cluster.registry.agent_directory import AgentDirectory
 from discovery.containers.model.desired import Claim
 from discovery.containers.tracker.plan import DIED, Cause
 from discovery.containers.tracker.reconciler import Reconciler
 from discovery.containers.tracker.tasks import TrackerTasks
 from discovery.containers.tracker.telemetry import Telemetry
-from discovery.errors import NotApplied, OutcomeUnknown
-from discovery.explain.facts import Facts
-from discovery.explain.instances import report
-from discovery.explain.target import Target
-from discovery.registry.agent_directory import AgentDirectory
-from discovery.retry import server_list
-from discovery.security import tokens
-from discovery.traffic import hosts
+from discovery.host.agent import client_requests
+from discovery.host.agent.record_file import RecordFile
+from discovery.host.agent.service import LocalServices
+from discovery.host.checks.runner import Backend, Runner
 from harness.api.agent import Agent
 from harness.api.interfaces import offered
 from harness.api.server import serving

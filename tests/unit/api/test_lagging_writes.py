@@ -5,9 +5,9 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator
 
-from discovery.command import Delete
-from discovery.reserved_keys import consul_names
-from discovery.store import Store
+from discovery.base.command import Delete
+from discovery.base.reserved_keys import catalog_names
+from discovery.cluster.store import Store
 
 QUERY = {"Name": "q", "Service": {"Service": "web"}}
 
@@ -42,12 +42,12 @@ async def test_query_update_does_not_undo_a_concurrent_delete(client, registry) 
     write = registry.write
 
     async def delete_first(command, **options):
-        await write(Delete(consul_names.QUERIES + id))
+        await write(Delete(catalog_names.QUERIES + id))
         return await write(command, **options)
 
     registry.write = delete_first
     assert (await client.request("PUT", f"/v1/query/{id}", QUERY)).status == 404
-    assert registry.store.keys(consul_names.QUERIES) == []
+    assert registry.store.keys(catalog_names.QUERIES) == []
 
 
 async def test_repeated_query_creation_returns_an_id_that_exists(client) -> None:

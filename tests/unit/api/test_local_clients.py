@@ -11,20 +11,20 @@ from unittest import mock
 
 import pytest
 
-from discovery.agent import client_requests
-from discovery.agent.entries import Name
-from discovery.agent.host import Host
-from discovery.agent.record_file import FILE, RecordFile
-from discovery.checks.allowlist import Allowlist
-from discovery.command import Deregister, Evict, PutToken, ReportChecks
-from discovery.consul import agent_membership, check_plan
-from discovery.consul.writer import CatalogWriter
-from discovery.errors import NotApplied
-from discovery.model import Verdict
-from discovery.node.local_services import NodeTransport
-from discovery.reserved_keys import consul_records
-from discovery.reserved_keys.agents import liveness_key
-from discovery.security import tokens
+from discovery.base.command import Deregister, Evict, PutToken, ReportChecks
+from discovery.base.credentials import tokens
+from discovery.base.errors import NotApplied
+from discovery.base.model import Verdict
+from discovery.base.reserved_keys import catalog_records
+from discovery.base.reserved_keys.agents import liveness_key
+from discovery.cluster.catalog import agent_membership, check_plan
+from discovery.cluster.catalog.checks.allowlist import Allowlist
+from discovery.cluster.catalog.writer import CatalogWriter
+from discovery.daemon.node.local_services import NodeTransport
+from discovery.host.agent import client_requests
+from discovery.host.agent.entries import Name
+from discovery.host.agent.host import Host
+from discovery.host.agent.record_file import FILE, RecordFile
 from harness.api.agent import Agent
 from harness.api.server import serving
 from harness.waiting import until
@@ -162,7 +162,7 @@ async def test_restore_during_a_pause_does_not_vouch_for_a_lease(agent: Agent) -
 
 
 async def test_edge_saves_a_drain_as_soon_as_it_sees_it(agent: Agent, tmp_path: Path, monkeypatch: Any) -> None:
-    monkeypatch.setattr("discovery.agent.saver.SAVE_INTERVAL_S", 3600)
+    monkeypatch.setattr("discovery.host.agent.saver.SAVE_INTERVAL_S", 3600)
     await register_lease(agent)
     (folder := tmp_path / "edge").mkdir()
     edge = Host(RecordFile(folder, "n1", "boot"), agent.registry, lambda _: None, lambda: "", lambda: agent.now)
@@ -263,7 +263,7 @@ async def test_check_that_ran_out_during_a_cut_stays_critical_in_the_next(agent:
     [check] = agent.host.record.rows["service", "web"].entry.checks
     await agent.registry.write(Evict(1, ((check.lease, agent.registry.store.lease(check.lease).version, None),)))
     await CatalogWriter(agent.registry, "").run(
-        lambda catalog: check_plan.expire(catalog, consul_records.key_of(check))
+        lambda catalog: check_plan.expire(catalog, catalog_records.key_of(check))
     )
     await agent.run_for(2)
     assert (agent.status("web"), not agent.host.record.unsettled) == ("not_ready", True)
@@ -303,7 +303,7 @@ async def test_no_revision_of_a_return_revives_a_service_with_an_old_result(
     agent: Agent, monkeypatch, per_plan
 ) -> None:
     for module in ("instance_plan", "node_plan", "agent_membership"):
-        monkeypatch.setattr(f"discovery.consul.{module}.NODE_SERVICES_PER_PLAN", per_plan)
+        monkeypatch.setattr(f"discovery.cluster.catalog.{module}.NODE_SERVICES_PER_PLAN", per_plan)
     for name in ("web", "db", "api"):
         await agent.put(REGISTER, WEB | {"Name": name})
     store = agent.registry.store
@@ -433,7 +433,7 @@ async def test_repeated_registration_leaves_nothing_to_save(agent: Agent) -> Non
 
 
 async def test_registration_beyond_a_full_record_leaves_nothing_to_save(agent: Agent, monkeypatch: Any) -> None:
-    monkeypatch.setattr("discovery.limits.HOST_ENTRIES_MAX", 1)
+    monkeypatch.setattr("discovery.base.limits.HOST_ENTRIES_MAX", 1)
     await register_lease(agent)
     version = agent.host.record.version
     assert await agent.put(f"{DB}2", {"address": "10.0.0.1", "ttl": 10}) == 201
@@ -443,7 +443,7 @@ async def test_registration_beyond_a_full_record_leaves_nothing_to_save(agent: A
 
 async def overfill(agent: Agent, monkeypatch: Any) -> None:
     """Fill the record with ``db``, and register ``web`` beyond it."""
-    monkeypatch.setattr("discovery.limits.HOST_ENTRIES_MAX", 1)
+    monkeypatch.setattr("discovery.base.limits.HOST_ENTRIES_MAX", 1)
     await register_lease(agent)
     assert await agent.put(REGISTER, {"Name": "web"}) == 200
     await agent.run_for(1)
@@ -485,7 +485,7 @@ async def test_record_that_stays_full_is_refilled_every_ten_seconds(agent: Agent
 
 
 async def test_record_is_full_if_a_removed_entry_returns_without_room(agent: Agent, monkeypatch: Any) -> None:
-    monkeypatch.setattr("discovery.limits.HOST_ENTRIES_MAX", 1)
+    monkeypatch.setattr("discovery.base.limits.HOST_ENTRIES_MAX", 1)
     assert await agent.put(REGISTER, {"Name": "web"}) == 200
     assert await agent.put("/v1/agent/service/deregister/web") == 200
     await register_lease(agent)

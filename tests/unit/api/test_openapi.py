@@ -10,12 +10,12 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from discovery import model
 from discovery.api.openapi import document
 from discovery.api.request.router import QUERY_BY_KIND
 from discovery.api.routes import ROUTES
 from discovery.api.schema import requests
 from discovery.api.schema.parameters import PATH, QUERY
+from discovery.base import model
 
 DOCUMENT: Any = json.loads(json.dumps(document(ROUTES)))
 

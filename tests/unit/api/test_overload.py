@@ -13,11 +13,11 @@ from typing import Any
 
 import pytest
 
-from discovery import limits
 from discovery.api.http import read_budget
-from discovery.command import Put
-from discovery.model import Port
-from discovery.security import tokens
+from discovery.base import limits
+from discovery.base.command import Put
+from discovery.base.credentials import tokens
+from discovery.base.model import Port
 from harness.api.cluster_wide_ids import store_service
 from harness.api.server import serving
 from harness.waiting import until

@@ -9,13 +9,13 @@ import socket
 import pytest
 from msgspec.structs import replace
 
-from discovery import feature_levels
-from discovery.agent import port_watch
-from discovery.agent.entries import Entry
-from discovery.command import MarkPorts, Register
-from discovery.errors import NotApplied
-from discovery.reserved_keys.agents import liveness_key
-from discovery.system import listeners
+from discovery.base import feature_levels
+from discovery.base.command import MarkPorts, Register
+from discovery.base.errors import NotApplied
+from discovery.base.reserved_keys.agents import liveness_key
+from discovery.base.system import listeners
+from discovery.host.agent import port_watch
+from discovery.host.agent.entries import Entry
 from harness.api.agent import Agent
 from harness.api.server import serving
 from harness.bench.call_counts import counting

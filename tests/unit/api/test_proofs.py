@@ -10,14 +10,14 @@ from unittest import mock
 import pytest
 from msgspec.structs import replace
 
-from discovery.access import token_lifecycle
-from discovery.agent import client_requests
-from discovery.agent.entries import Name
-from discovery.agent.record_file import FILE, RecordFile
-from discovery.checks.allowlist import Allowlist
-from discovery.command import DropToken, PutToken, Written
-from discovery.security import tokens
-from discovery.store import Store
+from discovery.base.access import token_lifecycle
+from discovery.base.command import DropToken, PutToken, Written
+from discovery.base.credentials import tokens
+from discovery.cluster.catalog.checks.allowlist import Allowlist
+from discovery.cluster.store import Store
+from discovery.host.agent import client_requests
+from discovery.host.agent.entries import Name
+from discovery.host.agent.record_file import FILE, RecordFile
 from harness.api.agent import Agent
 from harness.api.server import serving
 

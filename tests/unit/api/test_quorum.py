@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from discovery.api.request import quorum
-from discovery.errors import Unavailable
+from discovery.base.errors import Unavailable
 from harness.waiting import until
 
 PATHS = [

@@ -7,20 +7,20 @@ import json
 
 import pytest
 
-from discovery.agent import transport
-from discovery.agent.files import plan, source
-from discovery.agent.host import Host
-from discovery.agent.reconciler import Reconciler
-from discovery.agent.record_file import RecordFile
-from discovery.checks.allowlist import Allowlist
-from discovery.checks.scripts import Scripts
-from discovery.config.schema import Config
-from discovery.consul import agent_membership
-from discovery.consul.fields import ConsulError
-from discovery.errors import ConfigError, NotApplied
-from discovery.node.local_services import NodeTransport
-from discovery.reserved_keys import consul_records
-from discovery.reserved_keys.agents import AgentInfo
+from discovery.base.config.schema import Config
+from discovery.base.errors import ConfigError, NotApplied
+from discovery.base.reserved_keys import catalog_records
+from discovery.base.reserved_keys.agents import AgentInfo
+from discovery.cluster.catalog import agent_membership
+from discovery.cluster.catalog.checks.allowlist import Allowlist
+from discovery.cluster.catalog.fields import ConsulError
+from discovery.daemon.node.local_services import NodeTransport
+from discovery.host.agent import transport
+from discovery.host.agent.files import plan, source
+from discovery.host.agent.host import Host
+from discovery.host.agent.reconciler import Reconciler
+from discovery.host.agent.record_file import RecordFile
+from discovery.host.checks.scripts import Scripts
 from harness.api.server import serving
 
 DB = {"name": "db", "port": 1}
@@ -287,7 +287,7 @@ async def test_agent_removes_its_own_entries_without_their_token(agent):
     await agent.reload(a={"services": [DB, {"name": "b"}], "checks": [CHECK, {"name": "disk", "ttl": "1m"}]})
     agent.transport.deregister = refuse
     assert await agent.reload(a={"service": DB}) == {"db"}
-    assert consul_records.check_by_id(agent.registry.store.key, "n1", "serfHealth") is not None
+    assert catalog_records.check_by_id(agent.registry.store.key, "n1", "serfHealth") is not None
 
 
 WEB = {"name": "web", "id": "w", "address": "FD00::0:1", "ports": [{"name": "a", "port": 1}, {"name": "b", "port": 2}]}

@@ -4,13 +4,13 @@ import asyncio
 
 import pytest
 
+from discovery.base.command import Register
+from discovery.base.traffic.reach import Viewpoint
+from discovery.base.traffic.selection import Position
 from discovery.client import AsyncClient
 from discovery.client.instance import Instance
 from discovery.client.service_state import ServiceSettings, ServiceState
-from discovery.command import Register
-from discovery.registry.agent_directory import AgentDirectory
-from discovery.traffic.reach import Viewpoint
-from discovery.traffic.selection import Position
+from discovery.cluster.registry.agent_directory import AgentDirectory
 from harness.api.reads import SERVICE, consul_passing, describe, envoy_healthy, eureka, get, prepared_query, selection
 from harness.fakes.container_hosts import DOCKER, container, host
 
@@ -71,7 +71,7 @@ async def test_silent_peer_ends_a_blocking_consul_query(client):
 
 @pytest.mark.parametrize("delta_s", [0, 180])
 async def test_eureka_delta_removes_and_restores_a_container_on_a_silent_peer(client, monkeypatch, delta_s):
-    monkeypatch.setattr("discovery.api.eureka.listing.DELTA_S", delta_s)
+    monkeypatch.setattr("discovery.integrations.eureka.listing.DELTA_S", delta_s)
     h3 = client.remote("10.0.0.3")
 
     async def delta():

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from discovery.store import Store
+from discovery.cluster.store import Store
 
 
 async def test_requests_are_rejected_until_the_state_arrives(client: Any, registry: Any) -> None:

@@ -6,16 +6,16 @@ from functools import partial
 
 import pytest
 
-from discovery.api.envoy.endpoints import assignment
-from discovery.api.eureka import listing
 from discovery.api.request import candidate_cache, local_reads
+from discovery.base.command import MarkHost, SetService
+from discovery.base.model import DEFAULTS_SERVICE, Instance, Policy, Port, Service
+from discovery.base.traffic.selection import Position
 from discovery.cli.admin.cluster import edge_table
+from discovery.cli.explain.collect import Collector
+from discovery.cli.explain.diagnosis import diagnose
 from discovery.client import AsyncClient, http
-from discovery.command import MarkHost, SetService
-from discovery.explain.collect import Collector
-from discovery.explain.diagnosis import diagnose
-from discovery.model import DEFAULTS_SERVICE, Instance, Policy, Port, Service
-from discovery.traffic.selection import Position
+from discovery.integrations.envoy.endpoints import assignment
+from discovery.integrations.eureka import listing
 from harness.fakes.dns_selection import selected_groups
 from harness.waiting import until
 

@@ -6,8 +6,8 @@ import itertools
 
 import pytest
 
-from discovery.command import PutToken
-from discovery.security import tokens
+from discovery.base.command import PutToken
+from discovery.base.credentials import tokens
 from harness.api.registry import MemoryRegistry
 from harness.api.server import serving
 

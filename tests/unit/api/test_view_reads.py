@@ -6,17 +6,17 @@ import json
 import pytest
 from msgspec.structs import replace
 
-from discovery.agent import view as view_module
-from discovery.agent.entries import Entry
-from discovery.agent.view import HostView
 from discovery.api.request import editions
+from discovery.base.traffic.hosts import Host, HostNetwork
 from discovery.cli.root import group
 from discovery.cli.services import watch as watch_command
 from discovery.client import AsyncClient
+from discovery.cluster.registry.agent_directory import AgentDirectory
 from discovery.dns.lookup.resolver import Resolver
 from discovery.dns.zone.settings import DnsSettings
-from discovery.registry.agent_directory import AgentDirectory
-from discovery.traffic.hosts import Host, HostNetwork
+from discovery.host.agent import view as view_module
+from discovery.host.agent.entries import Entry
+from discovery.host.agent.view import HostView
 from harness.api.server import EchoResolver, serving
 from harness.waiting import until
 

@@ -5,11 +5,11 @@ import random
 
 import pytest
 
-from discovery.agent import entries
-from discovery.agent.entries import Name
-from discovery.agent.view import HostView
-from discovery.registry.agent_directory import AgentDirectory
-from discovery.traffic.hosts import Host, HostNetwork
+from discovery.base.traffic.hosts import Host, HostNetwork
+from discovery.cluster.registry.agent_directory import AgentDirectory
+from discovery.host.agent import entries
+from discovery.host.agent.entries import Name
+from discovery.host.agent.view import HostView
 from harness.api.server import serving
 from harness.bench.call_counts import counting
 from harness.waiting import until

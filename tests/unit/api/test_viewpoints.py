@@ -6,10 +6,10 @@ import random
 import msgspec
 import pytest
 
+from discovery.base.command import Deregister, Register
+from discovery.base.traffic.hosts import SubnetRoute
 from discovery.client import AsyncClient
-from discovery.command import Deregister, Register
-from discovery.registry.agent_directory import AgentDirectory
-from discovery.traffic.hosts import SubnetRoute
+from discovery.cluster.registry.agent_directory import AgentDirectory
 from harness.api.reads import SERVICE, describe, eureka, get, prepared_query, selection
 from harness.fakes.container_hosts import DOCKER, container, host
 
@@ -81,7 +81,7 @@ async def test_eureka_delta_deletes_a_withheld_instance_and_does_not_count_it(cl
 
 
 async def test_eureka_delta_has_the_instances_whose_address_a_new_viewpoint_changes(client, monkeypatch):
-    monkeypatch.setattr("discovery.api.eureka.listing.DELTA_S", 0)
+    monkeypatch.setattr("discovery.integrations.eureka.listing.DELTA_S", 0)
     h2 = client.remote("10.0.0.2")
     await get(h2, "/eureka/apps")
     await describe(client, host(2, DOCKER, has_overlay=True))
@@ -143,7 +143,7 @@ async def test_reported_summary_route_replaces_the_cluster_address(client, regis
 
 @pytest.mark.parametrize("delta_s", [0, 180])
 async def test_eureka_delta_counts_what_the_full_list_has_after_random_writes(client, registry, monkeypatch, delta_s):
-    monkeypatch.setattr("discovery.api.eureka.listing.DELTA_S", delta_s)
+    monkeypatch.setattr("discovery.integrations.eureka.listing.DELTA_S", delta_s)
     rng = random.Random(1)
     callers = [client.remote(address) for address in ("10.0.0.1", "10.0.0.2", "10.9.9.9")]
     for _ in range(60):

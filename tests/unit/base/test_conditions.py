@@ -7,13 +7,13 @@ import logging
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery import conditions, limits
-from discovery.command import PutToken
-from discovery.conditions import Condition
+from discovery.base import conditions, limits
+from discovery.base.command import PutToken
+from discovery.base.conditions import Condition
+from discovery.base.credentials import tokens
+from discovery.cluster.feed.frames import Sample
 from discovery.containers.tracker import telemetry
 from discovery.containers.tracker.telemetry import Telemetry
-from discovery.feed.frames import Sample
-from discovery.security import tokens
 from harness.api.registry import MemoryRegistry
 from harness.api.server import serving
 

@@ -1,6 +1,6 @@
 """The comparison of two versions of a mapping."""
 
-from discovery.mappings import changed_keys
+from discovery.base.mappings import changed_keys
 
 
 def test_new_and_changed_keys_come_before_those_that_are_gone() -> None:

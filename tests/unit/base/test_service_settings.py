@@ -6,15 +6,15 @@ import json
 
 import pytest
 
-from discovery import service_settings
 from discovery.api.schema import requests, views
+from discovery.base import service_settings
+from discovery.base.command import SetService
+from discovery.base.errors import InvalidInput
+from discovery.base.feature_levels import BASE, POLICIES
+from discovery.base.model import Policy, Service
+from discovery.base.service_settings import SETTINGS
+from discovery.base.validation import service_rules
 from discovery.cli.services.service import set_
-from discovery.command import SetService
-from discovery.errors import InvalidInput
-from discovery.feature_levels import BASE, POLICIES
-from discovery.model import Policy, Service
-from discovery.service_settings import SETTINGS
-from discovery.validation import service_rules
 
 WEB = Service("default", "web", policy=Policy(prefer=("zone",)))
 each_integer = pytest.mark.parametrize(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from discovery.text import brief, counted, printable
+from discovery.base.text import brief, counted, printable
 
 
 @pytest.mark.parametrize(

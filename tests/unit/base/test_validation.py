@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery import limits
-from discovery.model import Check, Instance, Port, Service
-from discovery.validation import (
+from discovery.base import limits
+from discovery.base.model import Check, Instance, Port, Service
+from discovery.base.validation import (
     address_rules,
     field_errors,
     health_rules,

@@ -55,7 +55,7 @@ def test_instances_does_not_import_slow_modules_that_it_seldom_needs():
     _, loaded = run("instances", "--help")
 
     assert module_of("instances") in loaded
-    assert not loaded & {"discovery.explain.collect", "ctypes", "logging", "tempfile", "typing_extensions"}
+    assert not loaded & {"discovery.cli.explain.collect", "ctypes", "logging", "tempfile", "typing_extensions"}
 
 
 def test_command_runs_with_garbage_collection():
@@ -90,5 +90,5 @@ def test_command_does_not_import_the_other_commands(name):
     assert "--no-such-option" in error
     needed = ["edge", "serve"] if name == "edge" else [name]  # an edge shares the options of a node
     assert loaded & set(map(module_of, LOCATIONS)) == set(map(module_of, needed))
-    assert not {"discovery.store", "asyncio"} & loaded
+    assert not {"discovery.cluster.store", "asyncio"} & loaded
     assert name != "serve" or "discovery.client" not in loaded

@@ -8,10 +8,10 @@ from types import SimpleNamespace
 
 import pytest
 
+from discovery.base.traffic.selection import Position
 from discovery.client import Instance, balancer
 from discovery.client.balancer import Balancer, Call
 from discovery.client.service_state import ServiceSettings, ServiceState
-from discovery.traffic.selection import Position
 
 
 def instance(id, **fields):

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from discovery import limits
 from discovery.api.handlers.registrations import BODY
+from discovery.base import limits
 from discovery.client import Client, InvalidArgument, Unauthorized, UnexpectedResponse, bulk
 from discovery.client.group_state import GroupState
 from discovery.client.operations import Operations

@@ -9,11 +9,11 @@ from typing import Any
 import msgspec
 
 from discovery.api.schema import views
+from discovery.base.model import Instance, InstanceRecord
 from discovery.client import Client
 from discovery.client.cache_state import CacheState
 from discovery.client.operations import Operations
 from discovery.client.protocol import Response, Sleep, Stream
-from discovery.model import Instance, InstanceRecord
 
 SYNCED = {"kind": "synced", "revision": 1}
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from discovery.client.http import Client, InvalidServer, Unreachable, path, with_query
-from discovery.store.tables.idempotency import client_of
+from discovery.cluster.store.tables.idempotency import client_of
 from harness.cluster.certificates import Authority
 from harness.fakes import http_server
 
@@ -156,7 +156,7 @@ def test_token_is_sent_as_bearer(make_client, server) -> None:
 
 def test_server_that_did_not_reset_the_connection_is_not_probed_for_https(make_client, monkeypatch) -> None:
     """The probe would add a second connection timeout to every failover."""
-    monkeypatch.setattr("discovery.security.client_tls.speaks_tls", lambda *_: True)
+    monkeypatch.setattr("discovery.base.credentials.client_tls.speaks_tls", lambda *_: True)
     with pytest.raises(Unreachable, match=r"Connection refused$"):
         make_client(closed_port()).get("/x")
 

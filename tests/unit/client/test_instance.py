@@ -7,10 +7,10 @@ from collections import Counter
 
 import pytest
 
-from discovery import model
+from discovery.base import model
+from discovery.base.traffic.selection import Position
 from discovery.client.instance import Instance, unique_id
 from discovery.client.service_state import ServiceSettings, ServiceState
-from discovery.traffic.selection import Position
 
 
 @pytest.mark.parametrize("seed", range(50))

@@ -15,13 +15,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery.access import trust
-from discovery.access.trust import Bundle
+from discovery.base.access import trust
+from discovery.base.access.trust import Bundle
 from discovery.client import Client, known_cluster, profile
 from discovery.client.follower import Follower
 from discovery.client.known_cluster import DEPARTED_MAX, KnownCluster
 from discovery.client.servers import learned_members
-from discovery.node import client_files
+from discovery.daemon.node import client_files
 from harness.cluster.certificates import Authority
 from harness.fakes import http_server
 from harness.waiting import eventually, until

@@ -11,18 +11,18 @@ from types import SimpleNamespace
 import pytest
 
 from discovery.api.request import member_news
+from discovery.base.command import Put, PutToken
+from discovery.base.config.schema import Config
+from discovery.base.credentials import tokens
+from discovery.base.retry import server_list
 from discovery.client import AsyncClient, Client, http
 from discovery.client.servers import to_list
 from discovery.client.watch import Watch
-from discovery.command import Put, PutToken
-from discovery.config.schema import Config
-from discovery.edge.feed_client import FeedClient
-from discovery.edge.replica import Replica
-from discovery.edge.state_file import MEMBERS_FILE, StateFile
-from discovery.feed.server import FeedHub
-from discovery.retry import server_list
-from discovery.security import tokens
-from discovery.sync.cluster.remote import Remote
+from discovery.cluster.feed.server import FeedHub
+from discovery.daemon.edge.feed_client import FeedClient
+from discovery.daemon.edge.replica import Replica
+from discovery.daemon.edge.state_file import MEMBERS_FILE, StateFile
+from discovery.integrations.syncs.cluster.remote import Remote
 from harness.api.registry import MemoryRegistry
 from harness.api.server import serving
 from harness.waiting import until

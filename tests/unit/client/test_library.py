@@ -16,8 +16,8 @@ from typing import Any
 import pytest
 
 import discovery.client as library
+from discovery.base.retry import server_list
 from discovery.client import AsyncClient, Client, InvalidArgument, cache_state, operations, profile, watch_state
-from discovery.retry import server_list
 from harness.cluster.certificates import Authority
 from harness.cluster.nodes import free_port
 from harness.fakes import http_server

@@ -9,13 +9,13 @@ import ssl
 import pytest
 
 from discovery.api.edge.upstream import Request, Upstream
+from discovery.base.credentials import client_tls
 from discovery.client.async_http import AsyncClient
 from discovery.client.http import Client
 from discovery.client.watch import Watch, WatchRejected
-from discovery.edge.feed_client import FeedClient
-from discovery.edge.replica import Replica
-from discovery.feed.server import FeedHub
-from discovery.security import client_tls
+from discovery.cluster.feed.server import FeedHub
+from discovery.daemon.edge.feed_client import FeedClient
+from discovery.daemon.edge.replica import Replica
 from harness.cluster.certificates import Authority
 from harness.fakes import http_server
 from harness.waiting import until

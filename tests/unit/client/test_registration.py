@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
+from discovery.base.system import host
 from discovery.client.http import Response, Unreachable
 from discovery.client.registration import KeepAlive, Registration
-from discovery.system import host
 from harness.waiting import eventually
 
 PATH = "/api/v1/namespaces/default/services/web/instances/web-0"

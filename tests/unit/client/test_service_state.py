@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
-from discovery import model
 from discovery.api.schema import views
+from discovery.base import model
+from discovery.base.traffic import selection
+from discovery.base.traffic.selection import Position
 from discovery.client import Instance, Mirror, NoInstances, service_state
 from discovery.client.service_state import ServiceSettings, ServiceState
-from discovery.traffic import selection
-from discovery.traffic.selection import Position
 
 
 def instance(id: str, *tags: str, **fields: Any) -> Instance:

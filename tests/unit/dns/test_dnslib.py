@@ -13,18 +13,18 @@ import dns.update
 import dnslib
 import pytest
 
-from discovery import limits
+from discovery.base import limits
+from discovery.base.credentials.tsig_keyfile import Key
 from discovery.dns.lookup import dnssd, svcb
-from discovery.dns.primary import records, update
-from discovery.dns.primary.handler import TsigHandler
-from discovery.dns.primary.notify import notify_message
 from discovery.dns.protocol import codes, name, tsig
 from discovery.dns.protocol.message import TCP_BYTES_MAX, encode_response, parse_query
 from discovery.dns.protocol.sections import Response, RRSet
 from discovery.dns.server.deferred import DeferringServer
 from discovery.dns.zone.instance import address_rdata, rdata, srv_rdata
 from discovery.dns.zone.settings import DnsSettings
-from discovery.security.tsig_keyfile import Key
+from discovery.integrations.dns_primary import records, update
+from discovery.integrations.dns_primary.handler import TsigHandler
+from discovery.integrations.dns_primary.notify import notify_message
 from harness.fakes.dns_case import Registry, instance, query_packet, responder
 from tests.unit.dns.test_fuzz import Mutator
 

@@ -14,12 +14,12 @@ import dns.message
 import dnslib
 import pytest
 
-from discovery import limits
+from discovery.base import limits
+from discovery.base.model import Service
 from discovery.dns.protocol import codes
 from discovery.dns.server.responder import Responder
 from discovery.dns.zone.settings import DnsSettings
 from discovery.dns.zone.zone import Zone
-from discovery.model import Service
 from harness.fakes.dns_case import Registry, content, instance, responder
 
 ZONE = b"\7cluster\5local\0"

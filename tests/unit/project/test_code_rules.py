@@ -53,11 +53,11 @@ BANS = [
 MECHANISMS = [
     (
         r"2(?:\.0)? ?\*\* ?(?:min\(|\(?self\.|\(?(?:fail|attempt|tries))|_s = min\(.*(?:2 \* [\w.]+_s\b|_s \* 2\b)",
-        "retry/backoff.py",
+        "base/retry/backoff.py",
     ),
-    (r"os\.(?:replace|rename)\(|(?:temporary|partial)[\w.]*\.(?:replace|rename)\(", "system/atomic_file.py"),
-    (r'f"\[\{[\w.]+\}\]:\{', "syntax/inputs.py"),
-    (r"httpx2\.Client\(", "sync/source_http.py"),
+    (r"os\.(?:replace|rename)\(|(?:temporary|partial)[\w.]*\.(?:replace|rename)\(", "base/system/atomic_file.py"),
+    (r'f"\[\{[\w.]+\}\]:\{', "base/syntax/inputs.py"),
+    (r"httpx2\.Client\(", "integrations/syncs/source_http.py"),
 ]
 
 
@@ -124,7 +124,7 @@ def referenced_modules(path):
 
 def test_every_module_is_used():
     places = (place for section in COMMANDS.values() for place, _ in section.values())
-    used = {f"discovery.cli.{place.partition(':')[0]}" for place in places}
+    used = {f"discovery.{place.partition(':')[0]}" for place in places}
     for path in [*code_files(), *suite_files(), ROOT / "Makefile"]:
         used |= referenced_modules(path) - {module_name(path)}
     modules = {module_name(path) for path in code_files() if path.name not in ("__init__.py", "__main__.py")}

@@ -12,12 +12,12 @@ from typing import Any
 import click
 import pytest
 
+from discovery.base.config.loader import load
+from discovery.base.config.schema import OPTIONS, Config
 from discovery.cli.daemon.serve import serve
-from discovery.config.loader import load
-from discovery.config.schema import OPTIONS, Config
-from discovery.drill import plan
+from discovery.cli.drill import plan
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 DOCKERFILE = (ROOT / "Dockerfile").read_text()
 COMPOSE = (ROOT / "compose.yaml").read_text()
 QUADLET = (ROOT / "deploy/podman/discovery.container").read_text()

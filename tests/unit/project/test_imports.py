@@ -46,23 +46,27 @@ class Process(NamedTuple):
     environment: tuple[tuple[str, str], ...] = ()
 
 
-SERVER = "pysyncobj prometheus_client discovery.api discovery.raft discovery.registry discovery.store"
+SERVER = (
+    "pysyncobj prometheus_client discovery.api "
+    "discovery.cluster.raft discovery.cluster.registry discovery.cluster.store"
+)
 EVENT_LOOP = "aiohttp asyncio uvloop"
 PROCESSES = {
     "supervisor": Process(
         "discovery",
-        f"{SERVER} {EVENT_LOOP} click dnslib hashlib ssl discovery.config.validation discovery.node",
+        f"{SERVER} {EVENT_LOOP} click dnslib hashlib ssl discovery.base.config.validation discovery.daemon",
         ((STARTUP_VARIABLE, "999"),),  # a closed descriptor
     ),
     "node": Process("discovery.node --help", "click cryptography h2"),
     "edge": Process(
         "discovery.edge --help",
-        "click cryptography dnslib h2 pysyncobj discovery.config.validation discovery.raft.driver "
-        "discovery.registry.service",
+        "click cryptography dnslib h2 pysyncobj discovery.base.config.validation discovery.cluster.raft.driver "
+        "discovery.cluster.registry.service",
     ),
     "DNS worker": Process(
         "discovery.dns.worker --help",
-        f"{SERVER} {EVENT_LOOP} click dnslib ssl discovery.dns.forward discovery.dns.primary discovery.feed.server",
+        f"{SERVER} {EVENT_LOOP} click dnslib ssl discovery.dns.forward "
+        "discovery.integrations.dns_primary discovery.cluster.feed.server",
     ),
     "container tracker": Process("discovery.containers --help", "click cryptography pysyncobj discovery.api"),
     "discovery run": Process("discovery run --help", f"{SERVER} cryptography"),
@@ -97,7 +101,7 @@ def test_process_imports_no_more_than_recorded(name):
     assert sorted(loaded & set(PROCESSES[name].forbidden.split())) == []
 
 
-@pytest.mark.parametrize("planted", ["discovery.config.validation", "yaml"])
+@pytest.mark.parametrize("planted", ["discovery.base.config.validation", "yaml"])
 def test_planted_import_is_named(planted, tmp_path):
     (tmp_path / "discovery").mkdir()
     root = sys.modules["discovery"]

@@ -91,8 +91,8 @@ def test_released_python_names_accept_the_same_calls():
     ],
 )
 def test_incompatible_python_name_is_detected(name, released):
-    assert accepts_released_calls("python discovery.store:Store.apply", ["(", "self", "command", "meta", ")"])
-    assert not accepts_released_calls(f"python discovery.store:{name}", released.split())
+    assert accepts_released_calls("python discovery.cluster.store:Store.apply", ["(", "self", "command", "meta", ")"])
+    assert not accepts_released_calls(f"python discovery.cluster.store:{name}", released.split())
 
 
 @pytest.mark.parametrize("route", ["GET /api/v1/audit", "GET /v1/agent/self", "POST /v1/acl/login", "GET /eureka/apps"])

@@ -8,8 +8,8 @@ from functools import cache
 
 import pytest
 
-from discovery import limits
 from discovery.api.routes import ROUTES
+from discovery.base import limits
 from discovery.containers.tracker.telemetry import Telemetry
 from harness.dev.tree import ROOT, harness_files, pages, product_files, relative, suite_files, syntax_of, text_of
 
@@ -55,7 +55,7 @@ def test_limits_page_has_the_current_values():
 
 
 def test_every_limit_is_on_the_page_or_has_a_comment():
-    commented = re.findall(r"^([A-Z_0-9]+): .+  # ", text_of(ROOT / "discovery/limits.py"), re.M)
+    commented = re.findall(r"^([A-Z_0-9]+): .+  # ", text_of(ROOT / "discovery/base/limits.py"), re.M)
     assert {name for name in vars(limits) if name.isupper()} - {*commented, *dict(listed_limits())} == set()
 
 
@@ -133,7 +133,7 @@ def test_log_messages_page_lists_every_warning():
 def test_sidecar_prints_the_messages_on_the_page():
     printed = {
         "".join(string_value(part) or "…" for part in getattr(node.args[0], "values", node.args[:1]))
-        for _, node in product_nodes(r"log\(", ROOT / "discovery/mesh")
+        for _, node in product_nodes(r"log\(", ROOT / "discovery/integrations/envoy/mesh")
         if isinstance(node, ast.Call) and ast.unparse(node.func).endswith("log")
     }
     assert set() < documented_messages()[1] <= printed

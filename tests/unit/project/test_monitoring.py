@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import pytest
 
-ROOT: Final = Path(__file__).parents[2]
+ROOT: Final = Path(__file__).parents[3]
 RULES: Final = ROOT / "deploy/prometheus/alerts.yml"
 DASHBOARD: Final = ROOT / "deploy/grafana/discovery.json"
 NODES: Final = ("n1", "n2", "n3")

@@ -6,7 +6,8 @@ import re
 
 import pytest
 
-from discovery import __version__, feature_levels
+from discovery import __version__
+from discovery.base import feature_levels
 from harness.dev.tree import ROOT, product_files, relative, text_of
 
 pytestmark = pytest.mark.quick
@@ -14,22 +15,22 @@ pytestmark = pytest.mark.quick
 RELEASES = {__version__, *re.findall(r"^\| (\d+\.\d+\.\d+) \|", text_of(ROOT / "CONTRIBUTING.md"), re.M)}
 MAY_NAME_RELEASES = (
     "discovery/__init__.py",
-    "discovery/feature_levels.py",  # also has the refusal of older programs
-    "discovery/store/",
+    "discovery/base/feature_levels.py",  # also has the refusal of older programs
+    "discovery/cluster/store/",
 )
 MAY_USE_OLD_LEVELS = (
-    "discovery/feature_levels.py",
-    "discovery/store/",
+    "discovery/base/feature_levels.py",
+    "discovery/cluster/store/",
     # The formats of commands, and the rules by which ``apply`` validates them.
-    "discovery/command.py",
-    "discovery/service_settings.py",
-    "discovery/validation/",
+    "discovery/base/command.py",
+    "discovery/base/service_settings.py",
+    "discovery/base/validation/",
     # Raft's formats, and the state before the first entry. Both start at ``BASE``.
-    "discovery/raft/protocol/",
-    "discovery/raft/storage/",
-    "discovery/registry/service.py",
+    "discovery/cluster/raft/protocol/",
+    "discovery/cluster/raft/storage/",
+    "discovery/cluster/registry/service.py",
     # The refusal of a node that announces no level.
-    "discovery/edge/feed_client.py",
+    "discovery/daemon/edge/feed_client.py",
 )
 
 _LEVELS = {name: value for name, value in vars(feature_levels).items() if name.isupper() and isinstance(value, int)}
@@ -84,8 +85,8 @@ def test_exempt_place_exists(place):
     "text",
     [
         "level < feature_levels.HOLDS",
-        "from discovery.feature_levels import LEVEL, NAMES",
-        "from discovery.feature_levels import (\n    LEVEL,\n    AWAY,\n)",
+        "from discovery.base.feature_levels import LEVEL, NAMES",
+        "from discovery.base.feature_levels import (\n    LEVEL,\n    AWAY,\n)",
         "status.level >= 8",
         'view["level"] < 14',
     ],

@@ -48,7 +48,7 @@ def test_marks_divide_the_tests():
     sample = {
         "tests/integration/test_make_run.py",
         "tests/integration/test_cluster.py",
-        "tests/unit/dev/test_procfile.py",
+        "tests/unit/cli/dev/test_procfile.py",
     }
     quick, slow, every = (collected(selection(target)[0], sample) for target in ("test", "test-slow", "test-all"))
     assert sorted(quick + slow) == sorted(every)

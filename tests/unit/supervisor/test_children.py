@@ -6,7 +6,7 @@ from unittest.mock import Mock, call
 
 import pytest
 
-from discovery.config.schema import Config
+from discovery.base.config.schema import Config
 from discovery.supervisor import upgrade
 from discovery.supervisor.children import Children
 

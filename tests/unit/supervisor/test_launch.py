@@ -10,12 +10,12 @@ from typing import Any
 import msgspec
 import pytest
 
-from discovery.config import loader
-from discovery.config.schema import Config, with_value
+from discovery.base.config import loader
+from discovery.base.config.schema import Config, with_value
+from discovery.base.errors import ConfigError
+from discovery.daemon.frontend.container_settings import tracker_settings
+from discovery.daemon.frontend.own_host import describe_agent
 from discovery.dns.zone.settings import DnsSettings
-from discovery.errors import ConfigError
-from discovery.frontend.container_settings import tracker_settings
-from discovery.frontend.own_host import describe_agent
 from discovery.supervisor import launch
 from discovery.supervisor import sockets as listeners
 from discovery.supervisor.launch import NodeSettings

@@ -15,16 +15,16 @@ from typing import Any, cast
 
 import pytest
 
-from discovery.config.loader import load
-from discovery.config.reload import Change
-from discovery.feature_levels import FLOOR, LEVEL
-from discovery.raft.protocol.identity import Identity
-from discovery.raft.storage.data_dir import FORMAT, DataDirectory
+from discovery.base.config.loader import load
+from discovery.base.config.reload import Change
+from discovery.base.feature_levels import FLOOR, LEVEL
+from discovery.base.system import log, standby
+from discovery.cluster.raft.protocol.identity import Identity
+from discovery.cluster.raft.storage.data_dir import FORMAT, DataDirectory
 from discovery.supervisor import config_reader, launch, upgrade
 from discovery.supervisor.child import Child
 from discovery.supervisor.main import Supervisor
 from discovery.supervisor.start import serve
-from discovery.system import log, standby
 
 
 class Recorder:

@@ -10,9 +10,9 @@ import subprocess
 import msgspec
 import pytest
 
-from discovery import feature_levels
+from discovery.base import feature_levels
+from discovery.base.errors import ConfigError
 from discovery.cli.daemon.upgrade import replace_processes
-from discovery.errors import ConfigError
 from discovery.supervisor import old_daemon, upgrade_status
 from discovery.supervisor.upgrade_status import Daemon, Progress
 from harness.dev.tree import ROOT

@@ -7,10 +7,10 @@ import socket
 
 import pytest
 
-from discovery.config.schema import Config, with_value
+from discovery.base.config.schema import Config, with_value
+from discovery.base.system.sd_notify import Notifier
 from discovery.supervisor import parked
 from discovery.supervisor.sockets import bound_address, keep_configured, open_sockets
-from discovery.system.sd_notify import Notifier
 
 ANY_PORT = "127.0.0.1:0"
 

@@ -2,12 +2,12 @@
 
 import pytest
 
-from discovery import limits
-from discovery.config import static_names
-from discovery.config.schema import Config, Dns
-from discovery.naming import static_records
+from discovery.base import limits
+from discovery.base.config import static_names
+from discovery.base.config.schema import Config, Dns
+from discovery.base.naming import static_records
+from discovery.base.system import file_changes
 from discovery.supervisor import config_reader, read_config
-from discovery.system import file_changes
 
 SOA = "$ORIGIN {}.\n@ SOA ns admin 1 2 3 4 5\n"
 LAB, TEST = SOA.format("lab.example"), SOA.format("test.example")

@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from discovery.config import loader as config
-from discovery.config import reload
-from discovery.errors import ConfigError
+from discovery.base.config import loader as config
+from discovery.base.config import reload
+from discovery.base.errors import ConfigError
 from discovery.supervisor import sockets as listeners
 from harness.cluster.nodes import free_port
 

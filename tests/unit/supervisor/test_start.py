@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from discovery.config.schema import Config, Containers
+from discovery.base.config.schema import Config, Containers
 from discovery.containers import lock
 from discovery.containers.model import overlay_files
 from discovery.supervisor import start

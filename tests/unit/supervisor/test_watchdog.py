@@ -8,9 +8,9 @@ from typing import cast
 
 import pytest
 
+from discovery.base.system.sd_notify import Notifier
 from discovery.supervisor.child import Child
 from discovery.supervisor.watchdog import LATE_S, POLL_INTERVAL_S, Watchdog
-from discovery.system.sd_notify import Notifier
 
 
 class Fixture:

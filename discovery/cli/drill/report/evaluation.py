@@ -13,7 +13,8 @@ from dataclasses import dataclass, field, replace
 from statistics import median
 from typing import Final
 
-from discovery.drill.report.observations import (
+from discovery.base.text import brief
+from discovery.cli.drill.report.observations import (
     CallObservations,
     EdgeObservations,
     Mark,
@@ -24,7 +25,6 @@ from discovery.drill.report.observations import (
     longest_gap,
     subtract_spans,
 )
-from discovery.text import brief
 
 TOLERANCE: Final = 10.0
 DNS_GAP_S_GOAL: Final = 0.25

@@ -10,10 +10,10 @@ from collections.abc import Iterator
 from html import escape
 from typing import Final
 
-from discovery.drill.report.evaluation import Measure
-from discovery.drill.report.model import FAILED, INCONCLUSIVE, PASSED, Report, Result
-from discovery.drill.report.plot import to_svg
-from discovery.drill.report.text import (
+from discovery.cli.drill.report.evaluation import Measure
+from discovery.cli.drill.report.model import FAILED, INCONCLUSIVE, PASSED, Report, Result
+from discovery.cli.drill.report.plot import to_svg
+from discovery.cli.drill.report.text import (
     blind_spots,
     format_limit,
     format_value,

@@ -6,9 +6,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from discovery.drill.report.observations import Span
-from discovery.model import DRILL_NAMESPACE, OWN_SERVICE
-from discovery.traffic.health import is_published
+from discovery.base.model import DRILL_NAMESPACE, OWN_SERVICE
+from discovery.base.traffic.health import is_published
+from discovery.cli.drill.report.observations import Span
 
 SUSPECT: Final = "suspect"
 _DRILL_SERVICES: Final = ("default/drill-storm-", "default/drill-edge-", f"{DRILL_NAMESPACE}/")

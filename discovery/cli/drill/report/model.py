@@ -11,9 +11,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Final
 
-from discovery.drill.report.evaluation import Measure, Observations, is_wrong
-from discovery.drill.report.impact import AtRisk, Impact
-from discovery.drill.report.observations import SERVFAIL, LeaderTerm, Mark, Reply, Span
+from discovery.cli.drill.report.evaluation import Measure, Observations, is_wrong
+from discovery.cli.drill.report.impact import AtRisk, Impact
+from discovery.cli.drill.report.observations import SERVFAIL, LeaderTerm, Mark, Reply, Span
 
 BUCKETS_MAX: Final = 300
 BUCKET_S_MIN: Final = 0.1

@@ -12,7 +12,7 @@ from itertools import groupby
 from statistics import median
 from typing import Final
 
-from discovery.drill.report.model import DNS_CORRECT, DNS_NO_QUERY, DNS_SERVFAIL, DNS_TIMEOUT, DNS_WRONG, Timeline
+from discovery.cli.drill.report.model import DNS_CORRECT, DNS_NO_QUERY, DNS_SERVFAIL, DNS_TIMEOUT, DNS_WRONG, Timeline
 
 WIDTH: Final = 960
 LEFT_EDGE: Final = 104

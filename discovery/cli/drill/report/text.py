@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from itertools import groupby
 
-from discovery.drill.report.evaluation import QUORUM_LOSS, WITH_QUORUM, Measure
-from discovery.drill.report.impact import AtRisk, Impact, Resource
-from discovery.drill.report.model import INCONCLUSIVE, PASSED, SKIPPED, Report, Result
-from discovery.text import printable
+from discovery.base.text import printable
+from discovery.cli.drill.report.evaluation import QUORUM_LOSS, WITH_QUORUM, Measure
+from discovery.cli.drill.report.impact import AtRisk, Impact, Resource
+from discovery.cli.drill.report.model import INCONCLUSIVE, PASSED, SKIPPED, Report, Result
 
 LINES_MAX = 40  # of one list in the terminal; the JSON and HTML reports are complete
 NAMES_PER_LINE_MAX = 10

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from discovery.explain.cluster.facts import ClusterFacts, Finding
-from discovery.reserved_keys import sync_keys, sync_tokens
-from discovery.text import counted
+from discovery.base.reserved_keys import sync_keys, sync_tokens
+from discovery.base.text import counted
+from discovery.cli.explain.cluster.facts import ClusterFacts, Finding
 
 QUOTA_PERCENT_ADVICE: Final = 80
 QUOTA_PERCENT_PROBLEM: Final = 95

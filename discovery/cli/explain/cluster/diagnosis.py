@@ -10,11 +10,11 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
-from discovery.conditions import Condition
-from discovery.explain.cluster import contents, hosts, projects, quorum, security
-from discovery.explain.cluster.facts import ClusterFacts, Finding, NodeReport, is_pod
-from discovery.registry import lost_data
-from discovery.text import counted
+from discovery.base.conditions import Condition
+from discovery.base.text import counted
+from discovery.cli.explain.cluster import contents, hosts, projects, quorum, security
+from discovery.cli.explain.cluster.facts import ClusterFacts, Finding, NodeReport, is_pod
+from discovery.cluster.registry import lost_data
 
 SUMMARY_NO_LEADER: Final = "BROKEN: writes fail, leases do not expire, and DNS serves the last known state"
 SUMMARY_PARTITIONED: Final = "BROKEN as seen from this host, which cannot reach most nodes"

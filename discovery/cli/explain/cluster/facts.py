@@ -10,10 +10,10 @@ from typing import Any, Final, Literal
 
 import msgspec
 
-from discovery.access import join_token
-from discovery.conditions import Condition
-from discovery.registry import lost_data
-from discovery.traffic.name_servers import NameServer
+from discovery.base.access import join_token
+from discovery.base.conditions import Condition
+from discovery.base.traffic.name_servers import NameServer
+from discovery.cluster.registry import lost_data
 
 EDGE_NO_CONTACT: Final = "no contact with a node"  # how an edge says why it is not ready
 

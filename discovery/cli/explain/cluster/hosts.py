@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from discovery import conditions
+from discovery.base import conditions
+from discovery.base.text import brief
+from discovery.base.traffic import nat
+from discovery.base.traffic.name_servers import NameServer
+from discovery.cli.explain import obstacles
+from discovery.cli.explain.cluster.facts import ClusterFacts, Finding, conditions_in
+from discovery.cli.explain.cluster.quorum import LAG_ENTRIES_MAX, is_refused
 from discovery.client.instance import Instance
-from discovery.explain import obstacles
-from discovery.explain.cluster.facts import ClusterFacts, Finding, conditions_in
-from discovery.explain.cluster.quorum import LAG_ENTRIES_MAX, is_refused
-from discovery.text import brief
-from discovery.traffic import nat
-from discovery.traffic.name_servers import NameServer
 
 
 def _behind_nat(facts: ClusterFacts) -> set[str]:

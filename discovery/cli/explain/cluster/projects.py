@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
-from discovery.explain import copies
-from discovery.explain.cluster.facts import ClusterFacts, Finding
-from discovery.explain.obstacles import Fleet
-from discovery.text import brief
+from discovery.base.text import brief
+from discovery.cli.explain import copies
+from discovery.cli.explain.cluster.facts import ClusterFacts, Finding
+from discovery.cli.explain.obstacles import Fleet
 
 
 def check_copies(facts: ClusterFacts) -> Iterator[Finding]:

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
-from discovery import conditions, feature_levels
-from discovery.conditions import DISK_REMEDY, RENEW_REMEDY
-from discovery.explain.cluster.facts import ClusterFacts, Finding, is_pod
-from discovery.text import brief
+from discovery.base import conditions, feature_levels
+from discovery.base.conditions import DISK_REMEDY, RENEW_REMEDY
+from discovery.base.text import brief
+from discovery.cli.explain.cluster.facts import ClusterFacts, Finding, is_pod
 
 SILENCE_MS_MAX: Final = 5_000
 LAG_ENTRIES_MAX: Final = 1_000  # a smaller lag is normal under load

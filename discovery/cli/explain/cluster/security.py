@@ -6,11 +6,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any, Final, Literal
 
-from discovery.access import host_tokens
-from discovery.conditions import RENEW_REMEDY
-from discovery.explain.cluster.facts import ClusterFacts, Finding, NodeReport, is_pod
-from discovery.security import rotation_plan
-from discovery.text import counted
+from discovery.base.access import host_tokens
+from discovery.base.conditions import RENEW_REMEDY
+from discovery.base.credentials import rotation_plan
+from discovery.base.text import counted
+from discovery.cli.explain.cluster.facts import ClusterFacts, Finding, NodeReport, is_pod
 
 CERTIFICATE_S_SOON: Final = 30 * 24 * 3600.0
 CERTIFICATE_S_URGENT: Final = 7 * 24 * 3600.0

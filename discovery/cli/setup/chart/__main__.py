@@ -14,15 +14,15 @@ from typing import Any
 
 import msgspec
 
-from discovery import limits
-from discovery.access import trust
+from discovery.base import limits
+from discovery.base.access import trust
+from discovery.base.system import log
+from discovery.base.text import printable
 from discovery.cli.setup.chart import members
 from discovery.cli.setup.chart.apis import Field, own_node, registry, updating
 from discovery.cli.setup.chart.credentials import LAYOUT, operator_token, prepare_volume, publish, record_bootstrap
 from discovery.cli.setup.configuration import LOOPBACK, Host
 from discovery.client.http import Client, Unreachable, path
-from discovery.system import log
-from discovery.text import printable
 
 
 def _report(node: Client, errors: list[str]) -> None:

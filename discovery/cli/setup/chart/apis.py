@@ -16,8 +16,8 @@ import httpx2
 from discovery.cli.setup.errors import SetupError
 from discovery.client.http import Client
 from discovery.client.problem import format_problem
-from discovery.sync.kubernetes import kubeconfig
-from discovery.sync.kubernetes.transport import Transport
+from discovery.integrations.syncs.kubernetes import kubeconfig
+from discovery.integrations.syncs.kubernetes.transport import Transport
 
 logger: Final = logging.getLogger(__name__)
 

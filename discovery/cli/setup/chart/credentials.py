@@ -8,15 +8,15 @@ import os
 from pathlib import Path
 from typing import Any, Final
 
+from discovery.base.config.loader import load
+from discovery.base.syntax.inputs import duration_s
 from discovery.cli.setup import saved_ca, steps
 from discovery.cli.setup.chart import restore
 from discovery.cli.setup.chart.apis import Field, kubernetes, registry, updating
 from discovery.cli.setup.configuration import Host
 from discovery.cli.setup.layout import PRIVATE, SYSTEM_DATA_DIR, Layout, NewFiles, write
 from discovery.client.http import Client, path
-from discovery.config.loader import load
-from discovery.node import bootstrap
-from discovery.syntax.inputs import duration_s
+from discovery.daemon.node import bootstrap
 
 LAYOUT: Final = Layout(Path(), SYSTEM_DATA_DIR)
 _BOOTSTRAPPED_FIELD: Final = "bootstrapped"  # in the CA's Secret, which `helm uninstall` keeps

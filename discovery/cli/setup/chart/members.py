@@ -1,7 +1,7 @@
 """Make a pod with an empty volume a member, and compare the members with the chart's pods.
 
 The empty pod asks for itself, because a rolling update reaches the leader's pod only after the added pods are ready.
-The leader decides, by the rule of :mod:`discovery.raft.protocol.admission`.
+The leader decides, by the rule of :mod:`discovery.cluster.raft.protocol.admission`.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from discovery import limits
+from discovery.base import limits
 from discovery.cli.setup.chart.apis import registry
 from discovery.cli.setup.errors import SetupError
 from discovery.client.http import Client, Unreachable, path

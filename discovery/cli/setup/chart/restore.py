@@ -20,8 +20,10 @@ from typing import Any, BinaryIO, Final
 
 import click
 
-from discovery import limits
-from discovery.access import trust
+from discovery.base import limits
+from discovery.base.access import trust
+from discovery.base.errors import CorruptData, InvalidInput
+from discovery.base.system import atomic_file, user_files
 from discovery.cli.common import output
 from discovery.cli.common.progress import polls
 from discovery.cli.setup import saved_ca, steps
@@ -30,15 +32,13 @@ from discovery.cli.setup.configuration import Cluster
 from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.layout import PRIVATE, SYSTEM_DATA_DIR, Layout, write
 from discovery.client.http import Unreachable, path
-from discovery.consul import agent_membership
-from discovery.errors import CorruptData, InvalidInput
-from discovery.node import bootstrap
-from discovery.registry import lost_data
+from discovery.cluster.catalog import agent_membership
+from discovery.cluster.registry import lost_data
+from discovery.cluster.store import Store
+from discovery.cluster.store.snapshot import backup
+from discovery.daemon.node import bootstrap
+from discovery.integrations.syncs.kubernetes.transport import ApiServerError
 from discovery.security import ca
-from discovery.store import Store
-from discovery.store.snapshot import backup
-from discovery.sync.kubernetes.transport import ApiServerError
-from discovery.system import atomic_file, user_files
 
 CA_FIELD: Final = "cluster-ca.pem"
 CA_FILE: Final = "restore-ca.pem"

@@ -8,13 +8,13 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from ipaddress import ip_address, ip_network
 from typing import Any, Final, NamedTuple
 
+from discovery.base.config.addresses import advertised_host, parse_ip, split_address, split_url
+from discovery.base.config.schema import Config
+from discovery.base.system import netlink
 from discovery.cli.common import output
 from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.firewall import firewalld, nftables, traffic, ufw
 from discovery.cli.setup.firewall.traffic import Address, Subnet, Surroundings, Traffic
-from discovery.config.addresses import advertised_host, parse_ip, split_address, split_url
-from discovery.config.schema import Config
-from discovery.system import netlink
 
 MANUAL: Final = "docs/deploy/hosts.md#ports-and-firewall"
 _HTTPS_PORT: Final = 443

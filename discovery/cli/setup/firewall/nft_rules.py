@@ -11,7 +11,7 @@ from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Any, Final
 
 from discovery.cli.setup.firewall.traffic import Packet, Traffic, has_address, has_interface
-from discovery.network.kernel.rules import ALLOWED_MARK
+from discovery.containers.network.kernel.rules import ALLOWED_MARK
 
 Json = dict[str, Any]
 Fields = dict[str, object]

@@ -19,7 +19,7 @@ from discovery.cli.setup import programs
 from discovery.cli.setup.firewall import nft_rules
 from discovery.cli.setup.firewall.nft_rules import Table
 from discovery.cli.setup.firewall.traffic import Traffic
-from discovery.network.kernel.rules import ALLOWED_MARK
+from discovery.containers.network.kernel.rules import ALLOWED_MARK
 
 FILES: Final = (Path("/etc/sysconfig/nftables.conf"), Path("/etc/nftables.conf"))  # those of Red Hat and of Debian
 COMMENT: Final = "discovery"

@@ -10,10 +10,10 @@ from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_network
 from typing import Final, NamedTuple
 
-from discovery.config.addresses import WILDCARDS, is_loopback, listen_address
-from discovery.config.schema import Config
-from discovery.network.model import plan
-from discovery.traffic.hosts import OVERLAY_INTERFACE
+from discovery.base.config.addresses import WILDCARDS, is_loopback, listen_address
+from discovery.base.config.schema import Config
+from discovery.base.traffic.hosts import OVERLAY_INTERFACE
+from discovery.containers.network.model import plan
 
 Address = IPv4Address | IPv6Address
 Network = IPv4Network | IPv6Network

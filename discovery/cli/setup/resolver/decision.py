@@ -11,9 +11,9 @@ from dataclasses import dataclass
 from ipaddress import ip_address
 from typing import Final
 
+from discovery.base.naming.private_names import SHORT_NAMES_DOMAIN
+from discovery.base.syntax import inputs
 from discovery.cli.setup.errors import SetupError
-from discovery.naming.private_names import SHORT_NAMES_DOMAIN
-from discovery.syntax import inputs
 
 COMMAND: Final = "discovery setup-resolver"
 DROP_IN: Final = "/etc/systemd/resolved.conf.d/discovery.conf"

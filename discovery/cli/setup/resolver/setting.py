@@ -8,6 +8,10 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
+from discovery.base.conditions import Condition
+from discovery.base.config.schema import Config
+from discovery.base.system import dns_probe
+from discovery.base.system.user_files import InvalidFile
 from discovery.cli.common import output
 from discovery.cli.common.progress import polls
 from discovery.cli.setup import programs
@@ -18,11 +22,7 @@ from discovery.cli.setup.local import LocalDaemon
 from discovery.cli.setup.resolver import decision, network_manager, networkd, survey
 from discovery.cli.setup.resolver.decision import ALL_NAMES, COMMAND, Connection, Link, NetworkFile, Resolver, Setting
 from discovery.cli.setup.resolver.survey import DROP_IN
-from discovery.conditions import Condition
-from discovery.config.schema import Config
 from discovery.supervisor.sockets import dialable
-from discovery.system import dns_probe
-from discovery.system.user_files import InvalidFile
 
 WAIT_S: Final = 20.0
 POLL_INTERVAL_S: Final = 0.1

@@ -7,10 +7,10 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import Final
 
+from discovery.base.system import host, user_files
 from discovery.cli.setup import programs
 from discovery.cli.setup.resolver import bus, decision, network_manager, networkd
 from discovery.cli.setup.resolver.decision import Link, Resolver, Setting
-from discovery.system import host, user_files
 
 UNIT: Final = "systemd-resolved.service"
 DROP_IN: Final = Path(decision.DROP_IN)

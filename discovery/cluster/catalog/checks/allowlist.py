@@ -14,10 +14,10 @@ from typing import Final
 
 import msgspec
 
-from discovery.config.schema import CHECKS_ALLOW
-from discovery.model import is_host_name
-from discovery.naming.private_names import SHARED_RANGE
-from discovery.reserved_keys.agents import Caller
+from discovery.base.config.schema import CHECKS_ALLOW
+from discovery.base.model import is_host_name
+from discovery.base.naming.private_names import SHARED_RANGE
+from discovery.base.reserved_keys.agents import Caller
 
 LOOPBACK_ADDRESSES: Final = ("127.0.0.1", "::1")
 _UNLISTED: Final = "must not be checked: it is in none of the networks of checks.allow"

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import msgspec
 
-from discovery.reserved_keys import consul_names
+from discovery.base.reserved_keys import catalog_names
 
 HIDDEN: Final = "<hidden>"
 SECRET_FIELDS: Final = ("header", "body")
@@ -42,14 +42,14 @@ def public_monitor(definition: dict[str, Any]) -> dict[str, Any]:
 
 def may_hold_secrets(key: str) -> bool:
     """Return whether a key is the record or the output of a Consul check."""
-    return key.startswith((consul_names.CHECKS, consul_names.OUTPUTS))
+    return key.startswith((catalog_names.CHECKS, catalog_names.OUTPUTS))
 
 
 def public_value(key: str, value: bytes) -> bytes:
     """Return the value of a key as readers of the native API see it."""
     if not may_hold_secrets(key) or not any(marker in value for marker in _MARKERS):
         return value
-    if key.startswith(consul_names.OUTPUTS):
+    if key.startswith(catalog_names.OUTPUTS):
         return public_output(value.decode(errors="surrogateescape")).encode(errors="surrogateescape")
     try:
         record = msgspec.json.decode(value)

@@ -6,8 +6,8 @@ from typing import Final, Literal
 
 import msgspec
 
-from discovery.model import Check, Verdict
-from discovery.reserved_keys.agents import ClientPlace
+from discovery.base.model import Check, Verdict
+from discovery.base.reserved_keys.agents import ClientPlace
 
 Status = Literal["passing", "warning", "critical"]
 Renewal = tuple[str, str, str, int]
@@ -78,7 +78,7 @@ class ConsulCheck(msgspec.Struct, frozen=True):
 
 
 class ConsulResult(msgspec.Struct, frozen=True):
-    """The new state of a Consul check. ``revision`` and ``overdue`` are as in :class:`discovery.model.Verdict`."""
+    """The new state of a Consul check. ``revision`` and ``overdue`` are as in :class:`discovery.base.model.Verdict`."""
 
     key: str
     revision: int

@@ -8,9 +8,9 @@ from urllib.parse import quote, urljoin, urlsplit
 
 from msgspec.structs import replace
 
-from discovery.model import Check, CheckType, is_host_name
-from discovery.syntax import inputs
-from discovery.validation import address_rules
+from discovery.base.model import Check, CheckType, is_host_name
+from discovery.base.syntax import inputs
+from discovery.base.validation import address_rules
 
 _PORTS: Final[dict[str, int]] = {"http": 80, "https": 443}
 _VISIBLE: Final = "".join(map(chr, range(0x21, 0x7F)))

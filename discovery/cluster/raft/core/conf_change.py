@@ -15,13 +15,13 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable
 from typing import Final
 
-from discovery import feature_levels
-from discovery.command import encode
-from discovery.errors import Conflict, NotApplied, OutcomeUnknown, RegistryError
-from discovery.raft.core.syncobj import LEADER, Core
-from discovery.raft.core.syncobj_patch import frozen
-from discovery.raft.protocol.admission import admit
-from discovery.raft.protocol.configuration import (
+from discovery.base import feature_levels
+from discovery.base.command import encode
+from discovery.base.errors import Conflict, NotApplied, OutcomeUnknown, RegistryError
+from discovery.cluster.raft.core.syncobj import LEADER, Core
+from discovery.cluster.raft.core.syncobj_patch import frozen
+from discovery.cluster.raft.protocol.admission import admit
+from discovery.cluster.raft.protocol.configuration import (
     Add,
     Admit,
     Change,
@@ -31,9 +31,9 @@ from discovery.raft.protocol.configuration import (
     encode_entry,
     is_single_change,
 )
-from discovery.raft.protocol.entries import NO_CALLER
-from discovery.raft.protocol.messages import Campaign, Item
-from discovery.raft.protocol.types import RaftSettings
+from discovery.cluster.raft.protocol.entries import NO_CALLER
+from discovery.cluster.raft.protocol.messages import Campaign, Item
+from discovery.cluster.raft.protocol.types import RaftSettings
 
 _SILENT_PERIODS: Final = 3
 """The leader does not wait for a peer that has not responded for this many heartbeat periods."""

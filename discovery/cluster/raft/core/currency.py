@@ -11,12 +11,12 @@ from __future__ import annotations
 from collections import deque
 from typing import Final
 
-from discovery import limits
-from discovery.raft.core.syncobj import Core
-from discovery.raft.core.syncobj_patch import frozen
-from discovery.raft.protocol.messages import ReadIndex, ReadIndexReply
-from discovery.raft.protocol.status import is_lagging
-from discovery.raft.protocol.types import RaftSettings
+from discovery.base import limits
+from discovery.cluster.raft.core.syncobj import Core
+from discovery.cluster.raft.core.syncobj_patch import frozen
+from discovery.cluster.raft.protocol.messages import ReadIndex, ReadIndexReply
+from discovery.cluster.raft.protocol.status import is_lagging
+from discovery.cluster.raft.protocol.types import RaftSettings
 
 _FIRST_TOKEN: Final = 1 << 62  # above the tokens of reads
 _ANSWERS_MAX: Final = 64  # dropping an older answer only makes the state count as older

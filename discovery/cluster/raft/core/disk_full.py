@@ -11,13 +11,13 @@ from __future__ import annotations
 
 import msgspec
 
-from discovery.errors import DiskFull
-from discovery.raft.core.disk_space import DiskSpace
-from discovery.raft.core.prevote import PreVoter
-from discovery.raft.core.proposals import Proposals
-from discovery.raft.core.syncobj import FOLLOWER, LEADER, Core
-from discovery.raft.protocol import entries
-from discovery.raft.protocol.messages import AppendEntries, Campaign
+from discovery.base.errors import DiskFull
+from discovery.cluster.raft.core.disk_space import DiskSpace
+from discovery.cluster.raft.core.prevote import PreVoter
+from discovery.cluster.raft.core.proposals import Proposals
+from discovery.cluster.raft.core.syncobj import FOLLOWER, LEADER, Core
+from discovery.cluster.raft.protocol import entries
+from discovery.cluster.raft.protocol.messages import AppendEntries, Campaign
 
 
 class DiskFullHandler:

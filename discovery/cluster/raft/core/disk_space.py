@@ -14,8 +14,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from discovery import limits
-from discovery.retry.backoff import retry_delay_s
+from discovery.base import limits
+from discovery.base.retry.backoff import retry_delay_s
 
 RETRY_S_MIN: Final = 0.1
 RETRY_S_MAX: Final = 1.0

@@ -1,7 +1,8 @@
 """The Raft engine of one node: events go in and :class:`Output` comes out. No I/O.
 
-The driver calls :meth:`Engine.step` once per wake-up; each call is a *pass* (see :mod:`discovery.raft.protocol.types`).
-The order within a pass is fixed, and each step depends on the previous one:
+The driver calls :meth:`Engine.step` once per wake-up; each call is a *pass* (see
+:mod:`discovery.cluster.raft.protocol.types`). The order within a pass is fixed, and each step depends on the previous
+one:
 
 1. Deliver the queued events in order. The log is durable at this point, unless the disk is full.
 2. Pre-vote. An expired election deadline starts an attempt. A successful attempt lets PySyncObj campaign.
@@ -24,30 +25,30 @@ from collections.abc import Callable, Hashable, Sequence
 from random import Random
 from typing import Any, Final
 
-from discovery import feature_levels
-from discovery.errors import DiskFull
-from discovery.raft.core import read_index, syncobj_patch
-from discovery.raft.core.conf_change import ConfChanges, LeadershipTransfer
-from discovery.raft.core.currency import Currency
-from discovery.raft.core.disk_full import DiskFullHandler
-from discovery.raft.core.disk_space import DiskSpace
-from discovery.raft.core.install_snapshot import SnapshotInstaller, reconcile, release_covered_entries
-from discovery.raft.core.prevote import PreVoter
-from discovery.raft.core.proposals import NO_LEADER, ForwardedProposals, Proposals
-from discovery.raft.core.read_index import Waiter
-from discovery.raft.core.replication import Replication
-from discovery.raft.core.reverted_disk import RevertedDiskGuard
-from discovery.raft.core.syncobj import CANDIDATE, FOLLOWER, LEADER, Core
-from discovery.raft.core.syncobj_patch import frozen
-from discovery.raft.protocol import entries, messages
-from discovery.raft.protocol.configuration import (
+from discovery.base import feature_levels
+from discovery.base.errors import DiskFull
+from discovery.cluster.raft.core import read_index, syncobj_patch
+from discovery.cluster.raft.core.conf_change import ConfChanges, LeadershipTransfer
+from discovery.cluster.raft.core.currency import Currency
+from discovery.cluster.raft.core.disk_full import DiskFullHandler
+from discovery.cluster.raft.core.disk_space import DiskSpace
+from discovery.cluster.raft.core.install_snapshot import SnapshotInstaller, reconcile, release_covered_entries
+from discovery.cluster.raft.core.prevote import PreVoter
+from discovery.cluster.raft.core.proposals import NO_LEADER, ForwardedProposals, Proposals
+from discovery.cluster.raft.core.read_index import Waiter
+from discovery.cluster.raft.core.replication import Replication
+from discovery.cluster.raft.core.reverted_disk import RevertedDiskGuard
+from discovery.cluster.raft.core.syncobj import CANDIDATE, FOLLOWER, LEADER, Core
+from discovery.cluster.raft.core.syncobj_patch import frozen
+from discovery.cluster.raft.protocol import entries, messages
+from discovery.cluster.raft.protocol.configuration import (
     Change,
     Configuration,
     ConfigurationHistory,
     Member,
     initial_configuration,
 )
-from discovery.raft.protocol.types import (
+from discovery.cluster.raft.protocol.types import (
     EngineStatus,
     InstallSnapshot,
     Job,

@@ -12,12 +12,19 @@ from __future__ import annotations
 
 from typing import Any
 
-from discovery.errors import REPLACE_MEMBER, CorruptData, DiskFull
-from discovery.raft.core.syncobj import Core
-from discovery.raft.protocol.configuration import Configuration
-from discovery.raft.protocol.entries import NO_OP
-from discovery.raft.protocol.messages import SnapshotAck, SnapshotChunk
-from discovery.raft.protocol.types import InstallSnapshot, Job, Log, SnapshotFile, SnapshotReceiver, SnapshotStore
+from discovery.base.errors import REPLACE_MEMBER, CorruptData, DiskFull
+from discovery.cluster.raft.core.syncobj import Core
+from discovery.cluster.raft.protocol.configuration import Configuration
+from discovery.cluster.raft.protocol.entries import NO_OP
+from discovery.cluster.raft.protocol.messages import SnapshotAck, SnapshotChunk
+from discovery.cluster.raft.protocol.types import (
+    InstallSnapshot,
+    Job,
+    Log,
+    SnapshotFile,
+    SnapshotReceiver,
+    SnapshotStore,
+)
 
 
 class SnapshotInstaller:

@@ -9,11 +9,11 @@ of the pass. Hazard numbers refer to ``docs/internals/raft.md``.
 
 from __future__ import annotations
 
-from discovery.raft.core.reverted_disk import RevertedDiskGuard
-from discovery.raft.core.syncobj import LEADER, Core
-from discovery.raft.core.syncobj_patch import frozen
-from discovery.raft.protocol.messages import PreVote, PreVoteResponse
-from discovery.raft.protocol.types import RaftSettings
+from discovery.cluster.raft.core.reverted_disk import RevertedDiskGuard
+from discovery.cluster.raft.core.syncobj import LEADER, Core
+from discovery.cluster.raft.core.syncobj_patch import frozen
+from discovery.cluster.raft.protocol.messages import PreVote, PreVoteResponse
+from discovery.cluster.raft.protocol.types import RaftSettings
 
 _EXPIRED_DEADLINE = -1.0
 """An election deadline in the past, which makes PySyncObj campaign in this pass."""

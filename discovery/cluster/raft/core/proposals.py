@@ -22,10 +22,10 @@ from typing import Final
 
 import msgspec
 
-from discovery.errors import NotApplied, OutcomeUnknown, Overloaded, TooLarge
-from discovery.raft.protocol.entries import ITEM_BYTES
-from discovery.raft.protocol.messages import Item
-from discovery.raft.protocol.types import RaftSettings
+from discovery.base.errors import NotApplied, OutcomeUnknown, Overloaded, TooLarge
+from discovery.cluster.raft.protocol.entries import ITEM_BYTES
+from discovery.cluster.raft.protocol.messages import Item
+from discovery.cluster.raft.protocol.types import RaftSettings
 
 NO_LEADER: Final = "timed out waiting for a leader"
 _BUCKET_S: Final = 0.05

@@ -16,8 +16,8 @@ from typing import Final
 
 import msgspec
 
-from discovery.errors import NotApplied, Unavailable
-from discovery.raft.protocol.messages import ReadIndex, ReadIndexReply
+from discovery.base.errors import NotApplied, Unavailable
+from discovery.cluster.raft.protocol.messages import ReadIndex, ReadIndexReply
 
 _RETRY_S: Final = 0.05
 _DEADLINE: Final = itemgetter(-1)

@@ -15,11 +15,11 @@ from collections import deque
 import msgspec
 from pysyncobj.node import Node
 
-from discovery.errors import CorruptData
-from discovery.raft.core.syncobj import Core
-from discovery.raft.core.syncobj_patch import frozen
-from discovery.raft.protocol.messages import AppendEntries, NextIndex, SnapshotAck, SnapshotChunk
-from discovery.raft.protocol.types import RaftSettings, SnapshotFile, SnapshotStore
+from discovery.base.errors import CorruptData
+from discovery.cluster.raft.core.syncobj import Core
+from discovery.cluster.raft.core.syncobj_patch import frozen
+from discovery.cluster.raft.protocol.messages import AppendEntries, NextIndex, SnapshotAck, SnapshotChunk
+from discovery.cluster.raft.protocol.types import RaftSettings, SnapshotFile, SnapshotStore
 
 _TRANSFER_TIMEOUT_S = 10.0
 """A snapshot transfer restarts if the follower does not respond for this long."""

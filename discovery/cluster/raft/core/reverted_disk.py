@@ -10,11 +10,11 @@ forgotten vote harmless: its log then has an entry of the current term, which no
 
 from __future__ import annotations
 
-from discovery.raft.core.currency import Currency
-from discovery.raft.core.syncobj import FOLLOWER, Core
-from discovery.raft.core.syncobj_patch import frozen
-from discovery.raft.protocol.messages import Reminder
-from discovery.raft.protocol.types import RaftSettings
+from discovery.cluster.raft.core.currency import Currency
+from discovery.cluster.raft.core.syncobj import FOLLOWER, Core
+from discovery.cluster.raft.core.syncobj_patch import frozen
+from discovery.cluster.raft.protocol.messages import Reminder
+from discovery.cluster.raft.protocol.types import RaftSettings
 
 
 class RevertedDiskGuard:

@@ -26,12 +26,12 @@ from typing import Any, Final
 from pysyncobj import SyncObj, SyncObjConf
 from pysyncobj.node import Node
 
-from discovery.errors import CorruptData
-from discovery.raft.core.syncobj_patch import NoPoller, Outbox, frozen
-from discovery.raft.protocol.configuration import ConfigurationHistory, MemberRole
-from discovery.raft.protocol.entries import NO_OP
-from discovery.raft.protocol.messages import AppendEntries, Entry, NextIndex, RequestVote, ResponseVote
-from discovery.raft.protocol.types import Log, RaftSettings
+from discovery.base.errors import CorruptData
+from discovery.cluster.raft.core.syncobj_patch import NoPoller, Outbox, frozen
+from discovery.cluster.raft.protocol.configuration import ConfigurationHistory, MemberRole
+from discovery.cluster.raft.protocol.entries import NO_OP
+from discovery.cluster.raft.protocol.messages import AppendEntries, Entry, NextIndex, RequestVote, ResponseVote
+from discovery.cluster.raft.protocol.types import Log, RaftSettings
 
 FOLLOWER: Final = 0
 CANDIDATE: Final = 1

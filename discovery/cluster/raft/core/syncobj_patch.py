@@ -18,8 +18,8 @@ import pysyncobj.syncobj as base
 from pysyncobj.poller import Poller
 from pysyncobj.transport import Transport
 
-from discovery.errors import ConfigError
-from discovery.raft.protocol.messages import RaftMessage, RequestVote, ResponseVote
+from discovery.base.errors import ConfigError
+from discovery.cluster.raft.protocol.messages import RaftMessage, RequestVote, ResponseVote
 
 SOURCE_SHA256: Final = "e8bdf06797085d734df86e24ab4802fe87893dff77268565ec036f7ad4a1cfe4"
 """The hash of syncobj.py in PySyncObj 0.3.17. We rely on its private names, so any other source is unsupported."""

@@ -6,8 +6,8 @@ vote, and leaves no state in between that a new leader could mistake for a remov
 
 from __future__ import annotations
 
-from discovery.errors import Conflict
-from discovery.raft.protocol.configuration import Add, Admit, Configuration
+from discovery.base.errors import Conflict
+from discovery.cluster.raft.protocol.configuration import Add, Admit, Configuration
 
 
 def admit(configuration: Configuration, request: Admit, empty_incarnation: str) -> Configuration:

@@ -4,7 +4,8 @@ A node bootstraps when every configured peer is connected, is *empty*, and has t
 the same cluster id from the (id, incarnation) pairs, so no vote is needed (guarantee 11 in ``docs/guarantees.md``).
 
 A crash during bootstrap is harmless. A bootstrapped node announces its members, and an empty node that finds its own
-(id, incarnation) among them joins. Any other node waits until it is added (:mod:`discovery.raft.core.conf_change`).
+(id, incarnation) among them joins. Any other node waits until it is added
+(:mod:`discovery.cluster.raft.core.conf_change`).
 
 An *incarnation* is the random id of a node's data directory, and a node is *empty* until it belongs to a cluster.
 """
@@ -17,9 +18,9 @@ from typing import Final, Literal
 
 import msgspec
 
-from discovery import feature_levels
-from discovery.raft.protocol.configuration import Member
-from discovery.raft.protocol.identity import Identity
+from discovery.base import feature_levels
+from discovery.cluster.raft.protocol.configuration import Member
+from discovery.cluster.raft.protocol.identity import Identity
 
 
 class Announcement(msgspec.Struct, frozen=True, array_like=True):

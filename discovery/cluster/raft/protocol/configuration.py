@@ -5,7 +5,7 @@ Snapshot and log together thus define the members (Raft dissertation, section 4.
 as its entry is *in the log*. Consecutive configurations differ by at most one voter, so their majorities overlap.
 
 From feature level 12, an entry may also hold the command that records the change in the audit trail. The ``actor`` of a
-request (:mod:`discovery.access.actors`) is for that record.
+request (:mod:`discovery.base.access.actors`) is for that record.
 
 An *incarnation* is the random id of a node's data directory. Hazard numbers refer to ``docs/internals/raft.md``.
 """
@@ -18,9 +18,9 @@ from typing import Any, Final, Literal
 
 import msgspec
 
-from discovery import feature_levels, limits
-from discovery.command import Note
-from discovery.errors import Conflict, CorruptData, InvalidInput, NotFound
+from discovery.base import feature_levels, limits
+from discovery.base.command import Note
+from discovery.base.errors import Conflict, CorruptData, InvalidInput, NotFound
 
 MEMBERSHIP: Final = b"\x02"
 FORMER_MAX: Final = limits.PEERS_MAX

@@ -15,10 +15,10 @@ from typing import Final
 
 import msgspec
 
-from discovery.command import Meta
-from discovery.errors import InvalidInput
-from discovery.raft.protocol.configuration import MEMBERSHIP, embedded_entry
-from discovery.raft.protocol.messages import Entry, Item
+from discovery.base.command import Meta
+from discovery.base.errors import InvalidInput
+from discovery.cluster.raft.protocol.configuration import MEMBERSHIP, embedded_entry
+from discovery.cluster.raft.protocol.messages import Entry, Item
 
 REGULAR: Final = b"\x00"
 NO_OP: Final = b"\x01"

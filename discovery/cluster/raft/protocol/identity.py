@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
-from discovery import feature_levels
-from discovery.raft.protocol.configuration import Configuration, FormerMember, Member
+from discovery.base import feature_levels
+from discovery.cluster.raft.protocol.configuration import Configuration, FormerMember, Member
 
 
 class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):

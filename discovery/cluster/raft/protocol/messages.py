@@ -16,8 +16,8 @@ from typing import Annotated, Final
 
 import msgspec
 
-from discovery import limits
-from discovery.errors import InvalidInput
+from discovery.base import limits
+from discovery.base.errors import InvalidInput
 
 Number = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 """A term, index, counter or size."""
@@ -177,7 +177,7 @@ class AppRequest(msgspec.Struct, frozen=True, array_like=True, tag="ask"):
 class AppResponse(msgspec.Struct, frozen=True, array_like=True, tag="answer"):
     """The response to the :class:`AppRequest` with the same ``id``.
 
-    On failure, ``error`` is a code from :mod:`discovery.errors` and ``payload`` is the error text.
+    On failure, ``error`` is a code from :mod:`discovery.base.errors` and ``payload`` is the error text.
     """
 
     id: Number

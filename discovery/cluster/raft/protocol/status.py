@@ -6,8 +6,8 @@ from typing import Final, Literal
 
 import msgspec
 
-from discovery import feature_levels, limits
-from discovery.raft.protocol.configuration import MemberRole
+from discovery.base import feature_levels, limits
+from discovery.cluster.raft.protocol.configuration import MemberRole
 
 Role = Literal["leader", "candidate", "follower"]
 _SILENCE_S_MAX: Final = 10.0  # over a slow link, one large message takes seconds to arrive

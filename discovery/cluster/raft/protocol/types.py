@@ -1,7 +1,7 @@
 """The interfaces between the Raft packages, and the structs that they exchange.
 
-The engine (:mod:`discovery.raft.core.engine`) does no I/O: events go in and :class:`Output` comes out. Its driver,
-which is the event loop or the simulator, runs exactly this loop::
+The engine (:mod:`discovery.cluster.raft.core.engine`) does no I/O: events go in and :class:`Output` comes out. Its
+driver, which is the event loop or the simulator, runs exactly this loop::
 
     output = engine.step()              # one pass
     send(output.early)                  # appends and forwarded proposals: their term is already durable
@@ -38,18 +38,18 @@ from typing import Any, Protocol
 
 import msgspec
 
-from discovery import feature_levels, limits
-from discovery.command import Meta
-from discovery.errors import DiskFull
-from discovery.raft.protocol.configuration import Configuration, prepend_configuration, split_snapshot
-from discovery.raft.protocol.messages import Entry, RaftMessage
-from discovery.raft.protocol.status import CertificateStatus as CertificateStatus
-from discovery.raft.protocol.status import DiskStatus as DiskStatus
-from discovery.raft.protocol.status import EngineStatus as EngineStatus
-from discovery.raft.protocol.status import MemberStatus as MemberStatus
-from discovery.raft.protocol.status import PeerStatus as PeerStatus
-from discovery.raft.protocol.status import RaftStatus as RaftStatus
-from discovery.raft.protocol.status import Role as Role
+from discovery.base import feature_levels, limits
+from discovery.base.command import Meta
+from discovery.base.errors import DiskFull
+from discovery.cluster.raft.protocol.configuration import Configuration, prepend_configuration, split_snapshot
+from discovery.cluster.raft.protocol.messages import Entry, RaftMessage
+from discovery.cluster.raft.protocol.status import CertificateStatus as CertificateStatus
+from discovery.cluster.raft.protocol.status import DiskStatus as DiskStatus
+from discovery.cluster.raft.protocol.status import EngineStatus as EngineStatus
+from discovery.cluster.raft.protocol.status import MemberStatus as MemberStatus
+from discovery.cluster.raft.protocol.status import PeerStatus as PeerStatus
+from discovery.cluster.raft.protocol.status import RaftStatus as RaftStatus
+from discovery.cluster.raft.protocol.status import Role as Role
 
 
 class Machine(Protocol):

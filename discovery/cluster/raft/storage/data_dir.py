@@ -15,10 +15,10 @@ from typing import Final
 
 import msgspec
 
-from discovery import feature_levels
-from discovery.errors import ConfigError, CorruptData
-from discovery.raft.protocol.identity import Identity
-from discovery.raft.storage.disk import RealDisk
+from discovery.base import feature_levels
+from discovery.base.errors import ConfigError, CorruptData
+from discovery.cluster.raft.protocol.identity import Identity
+from discovery.cluster.raft.storage.disk import RealDisk
 
 FORMAT: Final = 3
 _FORMAT_BEFORE_RECOVERY: Final = 2

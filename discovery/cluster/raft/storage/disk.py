@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final, Protocol
 
-from discovery.errors import DiskFull
-from discovery.system.atomic_file import sync_directory
+from discovery.base.errors import DiskFull
+from discovery.base.system.atomic_file import sync_directory
 
 _DISK_FULL_REMEDIES: Final = {
     errno.ENOSPC: "Free space on its file system (see df -h and df -i)",

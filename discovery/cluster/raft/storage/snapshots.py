@@ -21,11 +21,11 @@ import zlib
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
-from discovery import limits
-from discovery.errors import REPLACE_MEMBER, CorruptData, DiskFull
+from discovery.base import limits
+from discovery.base.errors import REPLACE_MEMBER, CorruptData, DiskFull
 
 if TYPE_CHECKING:
-    from discovery.raft.storage.disk import Disk
+    from discovery.cluster.raft.storage.disk import Disk
 
 _HEADER: Final = struct.Struct(">4sQQ")
 _CHUNK_HEADER: Final = struct.Struct(">II")

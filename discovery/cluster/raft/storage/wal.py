@@ -26,13 +26,13 @@ from typing import TYPE_CHECKING, Final, overload
 
 import msgspec
 
-from discovery import limits
-from discovery.errors import DiskFull
-from discovery.raft.storage import wal_format
-from discovery.raft.storage.wal_format import Batch, Entry, Segment, corruption_error, is_segment_name
+from discovery.base import limits
+from discovery.base.errors import DiskFull
+from discovery.cluster.raft.storage import wal_format
+from discovery.cluster.raft.storage.wal_format import Batch, Entry, Segment, corruption_error, is_segment_name
 
 if TYPE_CHECKING:
-    from discovery.raft.storage.disk import Disk
+    from discovery.cluster.raft.storage.disk import Disk
 
 _encoder: Final = msgspec.msgpack.Encoder()
 _decoder: Final = msgspec.msgpack.Decoder(Batch)

@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from discovery.errors import REPLACE_MEMBER, CorruptData
+from discovery.base.errors import REPLACE_MEMBER, CorruptData
 
 MAGIC: Final = b"DWL1"
 _HEADER: Final = struct.Struct(">4sIQI")

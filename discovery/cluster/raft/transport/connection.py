@@ -16,12 +16,12 @@ import socket
 import struct
 from typing import Any, Final, Protocol, cast
 
-from discovery import limits
-from discovery.errors import InvalidInput
-from discovery.raft.protocol import messages
-from discovery.raft.protocol.bootstrap import Announcement
-from discovery.raft.transport.handshake import TAG_BYTES, Dialer, FrameMac, Handshake, Listener, Refused
-from discovery.raft.transport.tls import RECORD_PREFIXES, TlsStream
+from discovery.base import limits
+from discovery.base.errors import InvalidInput
+from discovery.cluster.raft.protocol import messages
+from discovery.cluster.raft.protocol.bootstrap import Announcement
+from discovery.cluster.raft.transport.handshake import TAG_BYTES, Dialer, FrameMac, Handshake, Listener, Refused
+from discovery.cluster.raft.transport.tls import RECORD_PREFIXES, TlsStream
 
 logger: Final = logging.getLogger(__name__)
 _LENGTH: Final = struct.Struct(">I")

@@ -32,8 +32,8 @@ from typing import Final
 
 import msgspec
 
-from discovery import limits
-from discovery.raft.protocol.bootstrap import Announcement
+from discovery.base import limits
+from discovery.cluster.raft.protocol.bootstrap import Announcement
 
 PROTOCOL: Final = 1
 PROTOCOL_TAGGED: Final = 2

@@ -22,14 +22,14 @@ from typing import Final, Protocol
 
 import msgspec
 
-from discovery import limits
-from discovery.raft.protocol import messages
-from discovery.raft.protocol.bootstrap import Announcement
-from discovery.raft.transport.connection import Connection
-from discovery.raft.transport.handshake import NONCE_BYTES, Dialer, KeyQuery, Listener, Refused
-from discovery.raft.transport.tls import TlsStream
-from discovery.security.cert_reloader import CertReloader
-from discovery.syntax import inputs
+from discovery.base import limits
+from discovery.base.credentials.cert_reloader import CertReloader
+from discovery.base.syntax import inputs
+from discovery.cluster.raft.protocol import messages
+from discovery.cluster.raft.protocol.bootstrap import Announcement
+from discovery.cluster.raft.transport.connection import Connection
+from discovery.cluster.raft.transport.handshake import NONCE_BYTES, Dialer, KeyQuery, Listener, Refused
+from discovery.cluster.raft.transport.tls import TlsStream
 
 logger: Final = logging.getLogger(__name__)
 _DIAL_TIMEOUT_S: Final = 1.0

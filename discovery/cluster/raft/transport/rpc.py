@@ -14,9 +14,17 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from discovery import limits
-from discovery.errors import InvalidInput, NotFound, OutcomeUnknown, Overloaded, RegistryError, Unavailable, from_code
-from discovery.raft.protocol.messages import AppRequest, AppResponse
+from discovery.base import limits
+from discovery.base.errors import (
+    InvalidInput,
+    NotFound,
+    OutcomeUnknown,
+    Overloaded,
+    RegistryError,
+    Unavailable,
+    from_code,
+)
+from discovery.cluster.raft.protocol.messages import AppRequest, AppResponse
 
 logger: Final = logging.getLogger(__name__)
 

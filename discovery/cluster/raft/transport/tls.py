@@ -10,9 +10,9 @@ import contextlib
 import ssl
 from typing import Final
 
-from discovery import limits
-from discovery.raft.transport.handshake import Refused
-from discovery.security.server_tls import dns_names
+from discovery.base import limits
+from discovery.base.credentials.server_tls import dns_names
+from discovery.cluster.raft.transport.handshake import Refused
 
 _RECORD_BYTES: Final = 16 * 1024  # the maximum record size (RFC 8446, section 5.1)
 RECORD_PREFIXES: Final = (b"\x15\x03", b"\x16\x03")

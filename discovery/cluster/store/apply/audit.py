@@ -13,13 +13,13 @@ from typing import Any, Final, NamedTuple
 import msgspec
 from msgspec.structs import asdict
 
-from discovery import feature_levels, limits, service_settings
-from discovery.access import token_lifecycle
-from discovery.command import AuditKind
-from discovery.model import Instance, KeyRecord, Policy, Port, Service, Token
-from discovery.reserved_keys import consul_names, core_keys, openings, own_keys, project_keys
-from discovery.reserved_keys.agents import read_settings
-from discovery.traffic.health import hold_of
+from discovery.base import feature_levels, limits, service_settings
+from discovery.base.access import token_lifecycle
+from discovery.base.command import AuditKind
+from discovery.base.model import Instance, KeyRecord, Policy, Port, Service, Token
+from discovery.base.reserved_keys import catalog_names, core_keys, openings, own_keys, project_keys
+from discovery.base.reserved_keys.agents import read_settings
+from discovery.base.traffic.health import hold_of
 
 _INTERNAL: Final = (
     core_keys.ALL,
@@ -29,8 +29,8 @@ _NODE_MAINTENANCE: Final = "/_node_maintenance"
 _DESCRIBED: Final = (
     core_keys.SETTINGS,
     core_keys.NODES,
-    consul_names.QUERIES,
-    consul_names.NODE_CHECKS,
+    catalog_names.QUERIES,
+    catalog_names.NODE_CHECKS,
     openings.PREFIX,
     project_keys.PREFIX,
 )
@@ -51,7 +51,7 @@ class Entry(NamedTuple):
 
 def is_client_key(key: str) -> bool:
     """Return whether a key holds a client's data, rather than a record of the Consul API, a sync or a drill."""
-    return not key.startswith(_INTERNAL) or key.startswith(consul_names.KV)
+    return not key.startswith(_INTERNAL) or key.startswith(catalog_names.KV)
 
 
 def deleted_keys(keys: Sequence[str], reason: str) -> list[Entry]:
@@ -84,7 +84,7 @@ def internal_key(key: str, old: KeyRecord | None, value: bytes | None, level: in
         return Entry("setting", "changed", "cluster", changes) if changes else None
     if key.startswith(core_keys.NODES):
         return _edge(key.removeprefix(core_keys.NODES), _edge_address(before), _edge_address(value))
-    if key.startswith(consul_names.QUERIES):
+    if key.startswith(catalog_names.QUERIES):
         return Entry("setting", _action(before, value), key, "prepared query")
     if key.startswith(project_keys.PREFIX):
         return _project(key, before, value) if level >= feature_levels.ACTIVE_HOSTS else None
@@ -94,7 +94,7 @@ def internal_key(key: str, old: KeyRecord | None, value: bytes | None, level: in
             return None
         return Entry("setting", "closed" if value is None else "opened", opening.target, f"to {opening.caller}")
     if key.endswith(_NODE_MAINTENANCE) and (before is None or value is None):
-        node = key.removeprefix(consul_names.NODE_CHECKS).removesuffix(_NODE_MAINTENANCE)
+        node = key.removeprefix(catalog_names.NODE_CHECKS).removesuffix(_NODE_MAINTENANCE)
         return Entry("status", "resumed" if value is None else "maintenance", node, "all services of the node")
     return None
 

@@ -1,21 +1,21 @@
 """The Batch command: leases, keys and instances change in one revision, or nothing changes.
 
 There is no rollback. Every rule and limit is checked in :func:`refusal`, before the first change. Failure texts are
-replicated state and must not change; :mod:`discovery.store.failure_text` rewords them for users.
+replicated state and must not change; :mod:`discovery.cluster.store.failure_text` rewords them for users.
 """
 
 from __future__ import annotations
 
 from itertools import islice
 
-from discovery import feature_levels, limits
-from discovery.command import Batch, Deregister, Failure, Guards, Register, Result, SetStatus
-from discovery.errors import FieldError
-from discovery.store.apply import catalog, drains, fixed_limits
-from discovery.store.apply.context import ApplyContext, invalid, unknown_lease
-from discovery.store.apply.quotas import Growth, fits_any_keys, fits_any_registration
-from discovery.store.tables.state import Tables
-from discovery.validation import key_rules, name_rules, number_rules
+from discovery.base import feature_levels, limits
+from discovery.base.command import Batch, Deregister, Failure, Guards, Register, Result, SetStatus
+from discovery.base.errors import FieldError
+from discovery.base.validation import key_rules, name_rules, number_rules
+from discovery.cluster.store.apply import catalog, drains, fixed_limits
+from discovery.cluster.store.apply.context import ApplyContext, invalid, unknown_lease
+from discovery.cluster.store.apply.quotas import Growth, fits_any_keys, fits_any_registration
+from discovery.cluster.store.tables.state import Tables
 
 
 def apply(ctx: ApplyContext, batch: Batch) -> Result:

@@ -4,7 +4,8 @@ The *holder* of an instance is the lease with which its client registered it. An
 registration and ends with its last instance. What operators want for an instance is in :mod:`.intents`.
 Below feature level 14, the handlers in :mod:`.drains` replace those for instances.
 
-Failure texts are replicated state and must not change; :mod:`discovery.store.failure_text` rewords them for users.
+Failure texts are replicated state and must not change; :mod:`discovery.cluster.store.failure_text` rewords them for
+users.
 """
 
 from __future__ import annotations
@@ -13,8 +14,8 @@ from typing import Final
 
 import msgspec
 
-from discovery import feature_levels, limits, service_settings
-from discovery.command import (
+from discovery.base import feature_levels, limits, service_settings
+from discovery.base.command import (
     DeleteService,
     Deregister,
     Dismiss,
@@ -27,16 +28,16 @@ from discovery.command import (
     SetService,
     SetStatus,
 )
-from discovery.errors import FieldError
-from discovery.model import Instance, InstanceRecord, Service, ServiceRecord, lease_text
-from discovery.store.apply import holds, intents
-from discovery.store.apply.context import ApplyContext, check_revision, invalid, limit_reached, unknown_lease
-from discovery.store.apply.quotas import Growth, fits_any_registration
-from discovery.store.tables.catalog import ServiceState
-from discovery.store.tables.departures import INVOLUNTARY
-from discovery.traffic import checked, marks, placement, removals
-from discovery.traffic.holds import NO_INTENT, Intent, own
-from discovery.validation import instance_rules, name_rules, number_rules, service_rules
+from discovery.base.errors import FieldError
+from discovery.base.model import Instance, InstanceRecord, Service, ServiceRecord, lease_text
+from discovery.base.traffic import checked, marks, placement, removals
+from discovery.base.traffic.holds import NO_INTENT, Intent, own
+from discovery.base.validation import instance_rules, name_rules, number_rules, service_rules
+from discovery.cluster.store.apply import holds, intents
+from discovery.cluster.store.apply.context import ApplyContext, check_revision, invalid, limit_reached, unknown_lease
+from discovery.cluster.store.apply.quotas import Growth, fits_any_registration
+from discovery.cluster.store.tables.catalog import ServiceState
+from discovery.cluster.store.tables.departures import INVOLUNTARY
 
 
 class LeaseChoice(msgspec.Struct, frozen=True, gc=False):

@@ -13,11 +13,11 @@ from __future__ import annotations
 
 import msgspec
 
-from discovery import feature_levels, limits
-from discovery.command import Failure, ReportChecks, Result
-from discovery.model import InstanceRecord, Status, Verdict
-from discovery.store.apply.context import ApplyContext
-from discovery.store.tables.brakes import policy_of
+from discovery.base import feature_levels, limits
+from discovery.base.command import Failure, ReportChecks, Result
+from discovery.base.model import InstanceRecord, Status, Verdict
+from discovery.cluster.store.apply.context import ApplyContext
+from discovery.cluster.store.tables.brakes import policy_of
 
 _APPLIES_TO: dict[str, tuple[Status, ...]] = {
     "ready": ("not_ready",),

@@ -11,7 +11,8 @@ Terms:
 - A :class:`ChangeSet` is all changes of one revision.
 - ``level >= feature_levels.X`` enables a rule only when all members run a version that has it.
 
-Failure texts are replicated state and must not change; :mod:`discovery.store.failure_text` rewords them for users.
+Failure texts are replicated state and must not change; :mod:`discovery.cluster.store.failure_text` rewords them for
+users.
 """
 
 from __future__ import annotations
@@ -20,11 +21,11 @@ from typing import Final
 
 import msgspec
 
-from discovery import feature_levels, limits
-from discovery.access import actors
-from discovery.command import AuditKind, Failure, LeaseEffect, Written
-from discovery.errors import FieldError
-from discovery.model import (
+from discovery.base import feature_levels, limits
+from discovery.base.access import actors
+from discovery.base.command import AuditKind, Failure, LeaseEffect, Written
+from discovery.base.errors import FieldError
+from discovery.base.model import (
     CONTAINER_NAME,
     OWN_SERVICE,
     Change,
@@ -41,20 +42,20 @@ from discovery.model import (
     ServiceRecord,
     lease_text,
 )
-from discovery.naming import sites
-from discovery.reserved_keys import core_keys
-from discovery.reserved_keys.agents import liveness_key, stored_settings
-from discovery.store.apply import audit, intents
-from discovery.store.tables.agent_records import is_agent, liveness_agent
-from discovery.store.tables.brakes import dependent_instances
-from discovery.store.tables.catalog import settings_size
-from discovery.store.tables.departures import INVOLUNTARY
-from discovery.store.tables.keyspace import key_scope
-from discovery.store.tables.leases import sorted_attachments
-from discovery.store.tables.ledger import LEASES, owner_of
-from discovery.store.tables.state import Tables
-from discovery.traffic import health, holds, marks, reach, removals
-from discovery.validation.field_errors import summary
+from discovery.base.naming import sites
+from discovery.base.reserved_keys import core_keys
+from discovery.base.reserved_keys.agents import liveness_key, stored_settings
+from discovery.base.traffic import health, holds, marks, reach, removals
+from discovery.base.validation.field_errors import summary
+from discovery.cluster.store.apply import audit, intents
+from discovery.cluster.store.tables.agent_records import is_agent, liveness_agent
+from discovery.cluster.store.tables.brakes import dependent_instances
+from discovery.cluster.store.tables.catalog import settings_size
+from discovery.cluster.store.tables.departures import INVOLUNTARY
+from discovery.cluster.store.tables.keyspace import key_scope
+from discovery.cluster.store.tables.leases import sorted_attachments
+from discovery.cluster.store.tables.ledger import LEASES, owner_of
+from discovery.cluster.store.tables.state import Tables
 
 _KEYS_THAT_END_MARKS: Final = (
     core_keys.SETTINGS,

@@ -11,13 +11,13 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from discovery import feature_levels, limits
-from discovery.command import Deregister, Failure, Guarded, Register, Result, SetStatus
-from discovery.model import OWN_SERVICE
-from discovery.store.apply import catalog, fixed_limits
-from discovery.store.apply.context import ApplyContext, invalid, limit_reached
-from discovery.store.tables.departures import INVOLUNTARY
-from discovery.traffic import removals
+from discovery.base import feature_levels, limits
+from discovery.base.command import Deregister, Failure, Guarded, Register, Result, SetStatus
+from discovery.base.model import OWN_SERVICE
+from discovery.base.traffic import removals
+from discovery.cluster.store.apply import catalog, fixed_limits
+from discovery.cluster.store.apply.context import ApplyContext, invalid, limit_reached
+from discovery.cluster.store.tables.departures import INVOLUNTARY
 
 
 def register(ctx: ApplyContext, command: Register) -> Result:

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from discovery import feature_levels, limits
-from discovery.command import Batch, Failure, Put, Register
-from discovery.errors import InvalidInput
-from discovery.model import Instance
-from discovery.store.apply import intents
-from discovery.store.apply.context import ApplyContext, limit_reached
-from discovery.store.tables.state import Tables
+from discovery.base import feature_levels, limits
+from discovery.base.command import Batch, Failure, Put, Register
+from discovery.base.errors import InvalidInput
+from discovery.base.model import Instance
+from discovery.cluster.store.apply import intents
+from discovery.cluster.store.apply.context import ApplyContext, limit_reached
+from discovery.cluster.store.tables.state import Tables
 
 RESTORE_BYTES_MAX: Final = 2**30
 

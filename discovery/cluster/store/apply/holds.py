@@ -7,17 +7,17 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from discovery import feature_levels, limits
-from discovery.command import ExpectReturn, Failure, Result, SetHold, SetHostMaintenance, SetStatus
-from discovery.errors import FieldError
-from discovery.model import HoldKind, Instance, InstanceRecord
-from discovery.reserved_keys import consul_names, core_keys
-from discovery.store.apply import intents
-from discovery.store.apply.context import ApplyContext, check_revision, invalid
-from discovery.traffic import health, holds
-from discovery.traffic.holds import DRAINS, NO_INTENT, STATUS_OF, Intent
-from discovery.traffic.reach import CONTAINER_ID
-from discovery.validation import instance_rules, key_rules, name_rules, number_rules
+from discovery.base import feature_levels, limits
+from discovery.base.command import ExpectReturn, Failure, Result, SetHold, SetHostMaintenance, SetStatus
+from discovery.base.errors import FieldError
+from discovery.base.model import HoldKind, Instance, InstanceRecord
+from discovery.base.reserved_keys import catalog_names, core_keys
+from discovery.base.traffic import health, holds
+from discovery.base.traffic.holds import DRAINS, NO_INTENT, STATUS_OF, Intent
+from discovery.base.traffic.reach import CONTAINER_ID
+from discovery.base.validation import instance_rules, key_rules, name_rules, number_rules
+from discovery.cluster.store.apply import intents
+from discovery.cluster.store.apply.context import ApplyContext, check_revision, invalid
 
 
 def set_hold(ctx: ApplyContext, command: SetHold, *, is_status: bool = False) -> Result:
@@ -120,8 +120,8 @@ def _too_many(subjects: str) -> Failure:
 
 
 def _is_consul_service(ctx: ApplyContext, spec: Instance) -> bool:
-    key = core_keys.key(consul_names.SERVICES, spec.service, spec.id)
-    return spec.namespace == consul_names.NAMESPACE and key in ctx.tables.keys.records
+    key = core_keys.key(catalog_names.SERVICES, spec.service, spec.id)
+    return spec.namespace == catalog_names.NAMESPACE and key in ctx.tables.keys.records
 
 
 def _released(ctx: ApplyContext, spec: Instance, kind: HoldKind) -> Instance:

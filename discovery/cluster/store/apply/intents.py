@@ -1,7 +1,7 @@
 """Read and write the operators' intents, and apply what registrations and removals do to them.
 
-This applies from feature level 14. An entry of the earlier table (:mod:`discovery.store.tables.drains`) counts as an
-intent, and becomes one with the next change of its instance. That covers both an upgrade and an old backup.
+This applies from feature level 14. An entry of the earlier table (:mod:`discovery.cluster.store.tables.drains`) counts
+as an intent, and becomes one with the next change of its instance. That covers both an upgrade and an old backup.
 """
 
 from __future__ import annotations
@@ -12,16 +12,16 @@ from typing import Protocol
 import msgspec
 from msgspec.structs import replace
 
-from discovery import limits
-from discovery.command import AuditKind, Deregister
-from discovery.model import HoldKind, Instance, InstanceRecord
-from discovery.reserved_keys import core_keys
-from discovery.store.tables.departures import INVOLUNTARY
-from discovery.store.tables.drains import InstanceKey
-from discovery.store.tables.state import Tables
-from discovery.traffic import holds
-from discovery.traffic.holds import DRAINS, NO_INTENT, Absence, Intent
-from discovery.traffic.reach import CONTAINER_ID
+from discovery.base import limits
+from discovery.base.command import AuditKind, Deregister
+from discovery.base.model import HoldKind, Instance, InstanceRecord
+from discovery.base.reserved_keys import core_keys
+from discovery.base.traffic import holds
+from discovery.base.traffic.holds import DRAINS, NO_INTENT, Absence, Intent
+from discovery.base.traffic.reach import CONTAINER_ID
+from discovery.cluster.store.tables.departures import INVOLUNTARY
+from discovery.cluster.store.tables.drains import InstanceKey
+from discovery.cluster.store.tables.state import Tables
 
 
 class Context(Protocol):

@@ -1,6 +1,7 @@
 """Key-value commands: put, delete and transactions, modeled on etcd.
 
-Failure texts are replicated state and must not change; :mod:`discovery.store.failure_text` rewords them for users.
+Failure texts are replicated state and must not change; :mod:`discovery.cluster.store.failure_text` rewords them for
+users.
 """
 
 from __future__ import annotations
@@ -10,16 +11,16 @@ from itertools import chain, islice
 from operator import eq, gt, lt, ne
 from typing import Any, Final
 
-from discovery import feature_levels, limits
-from discovery.command import Compare, Delete, Failure, Get, OpResult, Put, Result, Txn, TxnDone, TxnOp
-from discovery.errors import FieldError
-from discovery.model import KeyRecord
-from discovery.reserved_keys import core_keys
-from discovery.store.apply import fixed_limits
-from discovery.store.apply.catalog import check_attachment_limit
-from discovery.store.apply.context import ApplyContext, check_revision, invalid, unknown_lease
-from discovery.store.apply.quotas import Growth, fits_any_keys
-from discovery.validation import key_rules, number_rules
+from discovery.base import feature_levels, limits
+from discovery.base.command import Compare, Delete, Failure, Get, OpResult, Put, Result, Txn, TxnDone, TxnOp
+from discovery.base.errors import FieldError
+from discovery.base.model import KeyRecord
+from discovery.base.reserved_keys import core_keys
+from discovery.base.validation import key_rules, number_rules
+from discovery.cluster.store.apply import fixed_limits
+from discovery.cluster.store.apply.catalog import check_attachment_limit
+from discovery.cluster.store.apply.context import ApplyContext, check_revision, invalid, unknown_lease
+from discovery.cluster.store.apply.quotas import Growth, fits_any_keys
 
 _OPERATORS: Final[dict[str, Callable[[Any, Any], bool]]] = {"==": eq, "!=": ne, "<": lt, ">": gt}
 _ABSENT: Final = KeyRecord(b"", 0, 0, 0, 0)

@@ -4,7 +4,8 @@ The eviction *brake* keeps an expired lease while its service would fall below `
 ``brake_timeout``. The leader marks a lease ``overdue`` when that time has passed. A *history* is the ID of one sequence
 of revisions.
 
-Failure texts are replicated state and must not change; :mod:`discovery.store.failure_text` rewords them for users.
+Failure texts are replicated state and must not change; :mod:`discovery.cluster.store.failure_text` rewords them for
+users.
 """
 
 from __future__ import annotations
@@ -16,17 +17,17 @@ from typing import Final
 
 import msgspec
 
-from discovery import feature_levels, limits
-from discovery.command import Checkpoint, Evict, Failure, Grant, LeaseEffect, Result, Revoke, StartHistory, Unbrake
-from discovery.model import Instance, InstanceRecord
-from discovery.reserved_keys import consul_names
-from discovery.store.apply.catalog import lease_exists
-from discovery.store.apply.context import ApplyContext, invalid, limit_reached
-from discovery.store.apply.quotas import Growth
-from discovery.store.tables.agent_records import lease_agent
-from discovery.store.tables.brakes import Policy, ServiceKey, braked_services, dependent_instances, policy_of
-from discovery.store.tables.leases import LeaseRecord
-from discovery.validation import number_rules
+from discovery.base import feature_levels, limits
+from discovery.base.command import Checkpoint, Evict, Failure, Grant, LeaseEffect, Result, Revoke, StartHistory, Unbrake
+from discovery.base.model import Instance, InstanceRecord
+from discovery.base.reserved_keys import catalog_names
+from discovery.base.validation import number_rules
+from discovery.cluster.store.apply.catalog import lease_exists
+from discovery.cluster.store.apply.context import ApplyContext, invalid, limit_reached
+from discovery.cluster.store.apply.quotas import Growth
+from discovery.cluster.store.tables.agent_records import lease_agent
+from discovery.cluster.store.tables.brakes import Policy, ServiceKey, braked_services, dependent_instances, policy_of
+from discovery.cluster.store.tables.leases import LeaseRecord
 
 _HISTORY: Final = re.compile(rf"[A-Za-z0-9._-]{{1,{limits.HISTORY_CHARS_MAX}}}")
 
@@ -152,13 +153,13 @@ def _can_brake_singly(ctx: ApplyContext, lease_id: int, lease: LeaseRecord, serv
     """
     if ctx.level < feature_levels.CONVERGENCE or not lease_agent(lease) or lease_id in ctx.tables.brakes.leases:
         return False
-    if any(namespace != consul_names.NAMESPACE for namespace, _ in services):
+    if any(namespace != catalog_names.NAMESPACE for namespace, _ in services):
         return False
     growth = Growth(ctx)
     for record in dependent_instances(lease, ctx.tables.catalog, ctx.level):
         if (record.spec.namespace, record.spec.service) in services:
             growth.add_leases(1)
-            growth.put_key(consul_names.brake_key(record.spec.service, record.spec.id), b"")
+            growth.put_key(catalog_names.brake_key(record.spec.service, record.spec.id), b"")
     return growth.refusal(use_reserve=True) is None
 
 
@@ -182,7 +183,7 @@ def _brake_singly(
         counts_for_brake = spec.mirror is None and spec.status == "ready"
         policy = policies.get(service) if counts_for_brake else None
         if policy is not None and not brakes.headroom(policy, ctx.time_ms):
-            key = consul_names.brake_key(spec.service, spec.id)
+            key = catalog_names.brake_key(spec.service, spec.id)
             own_lease = _unused_lease_id(ctx, f"{lease_id} {key}")
             ctx.start_lease(own_lease, limits.LEASE_TTL_MS_MIN, implicit=True)
             ctx.put_key(key, b"", own_lease)
@@ -218,7 +219,7 @@ def _fail_checked_instances(ctx: ApplyContext, lease_id: int, lease: LeaseRecord
         if record.lease == lease_id or ctx.own(spec).status != "ready":
             continue
         was_braked_singly = ctx.level >= feature_levels.CONVERGENCE and ctx.tables.leases.is_attached(
-            lease_id, consul_names.brake_key(spec.service, spec.id)
+            lease_id, catalog_names.brake_key(spec.service, spec.id)
         )
         if agent or was_braked_singly:
             _fail(ctx, record, _agent_failure(agent or spec.node))

@@ -1,20 +1,20 @@
-"""The commands that make instances suspect (:mod:`discovery.traffic.marks`).
+"""The commands that make instances suspect (:mod:`discovery.base.traffic.marks`).
 
 A command that is late, or that the setting ``suspects`` forbids, changes nothing and is not an error.
 """
 
 from __future__ import annotations
 
-from discovery import limits
-from discovery.command import MarkHost, MarkPorts, Result
-from discovery.errors import FieldError
-from discovery.model import InstanceRecord
-from discovery.reserved_keys import consul_records, core_keys
-from discovery.reserved_keys.agents import liveness_key, stored_settings
-from discovery.store.apply.context import ApplyContext, invalid
-from discovery.store.tables.agent_records import is_agent
-from discovery.traffic import marks
-from discovery.validation import instance_rules
+from discovery.base import limits
+from discovery.base.command import MarkHost, MarkPorts, Result
+from discovery.base.errors import FieldError
+from discovery.base.model import InstanceRecord
+from discovery.base.reserved_keys import catalog_records, core_keys
+from discovery.base.reserved_keys.agents import liveness_key, stored_settings
+from discovery.base.traffic import marks
+from discovery.base.validation import instance_rules
+from discovery.cluster.store.apply.context import ApplyContext, invalid
+from discovery.cluster.store.tables.agent_records import is_agent
 
 
 def mark_host(ctx: ApplyContext, command: MarkHost) -> Result:
@@ -38,14 +38,14 @@ def mark_host(ctx: ApplyContext, command: MarkHost) -> Result:
         return ctx.written()
 
     ctx.put_key(key, b"%d" % ctx.wall_ms, lease=0)
-    addresses = _addresses(consul_records.find_node(keys.records.get, host))
+    addresses = _addresses(catalog_records.find_node(keys.records.get, host))
     for record in ctx.tables.catalog.on_host(host):
         if _runs_on_host(record, addresses):
             ctx.put_marks(record, marks.with_host_mark(record.spec, is_set=True))
     return ctx.written()
 
 
-def _addresses(node: consul_records.NodeRecord | None) -> set[str]:
+def _addresses(node: catalog_records.NodeRecord | None) -> set[str]:
     if node is None:
         return set()
     if node.network is None:

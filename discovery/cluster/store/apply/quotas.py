@@ -11,15 +11,15 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from discovery import feature_levels, limits
-from discovery.access.actors import TSIG_PREFIX
-from discovery.command import Failure
-from discovery.model import Instance, InstanceRecord, Service
-from discovery.store.apply.context import ApplyContext, limit_reached
-from discovery.store.tables.catalog import instance_size, settings_size
-from discovery.store.tables.keyspace import key_scope
-from discovery.store.tables.ledger import BYTES_RESOURCE, Kind, share
-from discovery.store.tables.state import Tables
+from discovery.base import feature_levels, limits
+from discovery.base.access.actors import TSIG_PREFIX
+from discovery.base.command import Failure
+from discovery.base.model import Instance, InstanceRecord, Service
+from discovery.cluster.store.apply.context import ApplyContext, limit_reached
+from discovery.cluster.store.tables.catalog import instance_size, settings_size
+from discovery.cluster.store.tables.keyspace import key_scope
+from discovery.cluster.store.tables.ledger import BYTES_RESOURCE, Kind, share
+from discovery.cluster.store.tables.state import Tables
 
 
 class _Resource(NamedTuple):

@@ -6,7 +6,8 @@ nodes' own registrations, its agents' records and its settings. The backup's set
 registrations and records are kept in either case.
 
 A restore starts a new *history*: a sequence of revisions with its own ID, so that clients can detect the switch.
-Failure texts are replicated state and must not change; :mod:`discovery.store.failure_text` rewords them for users.
+Failure texts are replicated state and must not change; :mod:`discovery.cluster.store.failure_text` rewords them for
+users.
 """
 
 from __future__ import annotations
@@ -16,24 +17,14 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from discovery import feature_levels, limits, service_settings
-from discovery.access import host_tokens
-from discovery.command import Failure, Result, Stage, Switch, Unstage, Written
-from discovery.errors import CorruptData, FieldError, InvalidInput
-from discovery.model import OWN_SERVICE, Instance, InstanceRecord, KeyRecord, Token
-from discovery.reserved_keys import core_keys, overlay_blocks, own_keys
-from discovery.store.apply import fixed_limits, restored_holds, restored_tokens
-from discovery.store.apply.context import ApplyContext, invalid
-from discovery.store.apply.intents import names_of
-from discovery.store.apply.leases import check_history_id
-from discovery.store.snapshot.reader import Loader, frame_decoder, frames
-from discovery.store.snapshot.writer import CONTENT, KeyRow, LeaseRow, NamespaceRow, ServiceRow
-from discovery.store.tables import agent_records, audit, lineage
-from discovery.store.tables.catalog import ServiceState
-from discovery.store.tables.changelog import ChangeLog
-from discovery.store.tables.state import StagedRestore, Tables
-from discovery.traffic import holds, marks
-from discovery.validation import (
+from discovery.base import feature_levels, limits, service_settings
+from discovery.base.access import host_tokens
+from discovery.base.command import Failure, Result, Stage, Switch, Unstage, Written
+from discovery.base.errors import CorruptData, FieldError, InvalidInput
+from discovery.base.model import OWN_SERVICE, Instance, InstanceRecord, KeyRecord, Token
+from discovery.base.reserved_keys import core_keys, overlay_blocks, own_keys
+from discovery.base.traffic import holds, marks
+from discovery.base.validation import (
     field_errors,
     instance_rules,
     key_rules,
@@ -42,6 +33,16 @@ from discovery.validation import (
     service_rules,
     token_rules,
 )
+from discovery.cluster.store.apply import fixed_limits, restored_holds, restored_tokens
+from discovery.cluster.store.apply.context import ApplyContext, invalid
+from discovery.cluster.store.apply.intents import names_of
+from discovery.cluster.store.apply.leases import check_history_id
+from discovery.cluster.store.snapshot.reader import Loader, frame_decoder, frames
+from discovery.cluster.store.snapshot.writer import CONTENT, KeyRow, LeaseRow, NamespaceRow, ServiceRow
+from discovery.cluster.store.tables import agent_records, audit, lineage
+from discovery.cluster.store.tables.catalog import ServiceState
+from discovery.cluster.store.tables.changelog import ChangeLog
+from discovery.cluster.store.tables.state import StagedRestore, Tables
 
 STEP: Final = 2**30
 """A restore adds this to the revision and serial, to exceed any value that clients saw after the backup was taken."""

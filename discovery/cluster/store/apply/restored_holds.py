@@ -9,13 +9,13 @@ from __future__ import annotations
 import msgspec
 from msgspec.structs import replace
 
-from discovery.model import KeyRecord, Service, ServiceRecord
-from discovery.reserved_keys import core_keys, project_keys
-from discovery.store.apply import intents
-from discovery.store.tables.drains import InstanceKey
-from discovery.store.tables.state import Tables
-from discovery.traffic import holds
-from discovery.traffic.holds import Intent
+from discovery.base.model import KeyRecord, Service, ServiceRecord
+from discovery.base.reserved_keys import core_keys, project_keys
+from discovery.base.traffic import holds
+from discovery.base.traffic.holds import Intent
+from discovery.cluster.store.apply import intents
+from discovery.cluster.store.tables.drains import InstanceKey
+from discovery.cluster.store.tables.state import Tables
 
 
 def keep(old: Tables, fresh: Tables, time_ms: int, wall_ms: int, after: int) -> None:

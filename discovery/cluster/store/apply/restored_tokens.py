@@ -7,14 +7,14 @@ from __future__ import annotations
 
 from typing import Final
 
-from discovery import feature_levels
-from discovery.access import host_tokens, join_token
-from discovery.access.token_lifecycle import is_expired, is_expiring_login, login_issuer, supersedes
-from discovery.model import KeyRecord, Token
-from discovery.reserved_keys import core_keys
-from discovery.store.apply.context import ApplyContext
-from discovery.store.tables import audit, lineage
-from discovery.store.tables.state import Revocation, Tables
+from discovery.base import feature_levels
+from discovery.base.access import host_tokens, join_token
+from discovery.base.access.token_lifecycle import is_expired, is_expiring_login, login_issuer, supersedes
+from discovery.base.model import KeyRecord, Token
+from discovery.base.reserved_keys import core_keys
+from discovery.cluster.store.apply.context import ApplyContext
+from discovery.cluster.store.tables import audit, lineage
+from discovery.cluster.store.tables.state import Revocation, Tables
 
 _WITHDRAWN: Final = "withdrawn"
 

@@ -1,18 +1,19 @@
 """Token commands. They do not advance the revision, so watchers never see them.
 
-Failure texts are replicated state and must not change; :mod:`discovery.store.failure_text` rewords them for users.
+Failure texts are replicated state and must not change; :mod:`discovery.cluster.store.failure_text` rewords them for
+users.
 """
 
 from __future__ import annotations
 
 import msgspec
 
-from discovery import feature_levels, limits
-from discovery.access.token_lifecycle import is_expired, is_expiring_login
-from discovery.command import DropToken, Failure, PutToken, ReplaceToken, Result
-from discovery.model import Token
-from discovery.store.apply.context import ApplyContext, invalid, limit_reached
-from discovery.validation import token_rules
+from discovery.base import feature_levels, limits
+from discovery.base.access.token_lifecycle import is_expired, is_expiring_login
+from discovery.base.command import DropToken, Failure, PutToken, ReplaceToken, Result
+from discovery.base.model import Token
+from discovery.base.validation import token_rules
+from discovery.cluster.store.apply.context import ApplyContext, invalid, limit_reached
 
 
 def put(ctx: ApplyContext, command: PutToken) -> Result:

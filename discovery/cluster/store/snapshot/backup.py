@@ -22,10 +22,10 @@ from typing import Final
 
 import msgspec
 
-from discovery import feature_levels, limits
-from discovery.errors import CorruptData
-from discovery.store.snapshot.reader import frame_decoder
-from discovery.store.snapshot.writer import CONTENT, LENGTH, Snapshot
+from discovery.base import feature_levels, limits
+from discovery.base.errors import CorruptData
+from discovery.cluster.store.snapshot.reader import frame_decoder
+from discovery.cluster.store.snapshot.writer import CONTENT, LENGTH, Snapshot
 
 FORMATS: Final = (1, 2)
 MAGIC: Final = b"discovery-snapshot "

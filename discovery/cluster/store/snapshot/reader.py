@@ -1,7 +1,7 @@
-"""Snapshot loading. It yields complete, consistent tables or raises :class:`discovery.errors.CorruptData`.
+"""Snapshot loading. It yields complete, consistent tables or raises :class:`discovery.base.errors.CorruptData`.
 
 A restore runs :func:`frames` and the row readers inside ``apply``. Their error texts are therefore replicated state and
-must not change; :mod:`discovery.store.failure_text` rewords them for users.
+must not change; :mod:`discovery.cluster.store.failure_text` rewords them for users.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ from typing import Any, Final
 
 import msgspec
 
-from discovery.errors import CorruptData
-from discovery.model import Change, ChangeSet, Event, InstanceRecord, Token
-from discovery.store.failure_text import SNAPSHOT_REMEDY, reword
-from discovery.store.snapshot.writer import (
+from discovery.base.errors import CorruptData
+from discovery.base.model import Change, ChangeSet, Event, InstanceRecord, Token
+from discovery.cluster.store.failure_text import SNAPSHOT_REMEDY, reword
+from discovery.cluster.store.snapshot.writer import (
     FORMAT,
     LENGTH,
     SECTIONS,
@@ -30,15 +30,15 @@ from discovery.store.snapshot.writer import (
     SnapshotHeader,
     StagedRow,
 )
-from discovery.store.tables.audit import AuditRecord
-from discovery.store.tables.catalog import ServiceState, instance_size, settings_size
-from discovery.store.tables.changelog import ChangeLog
-from discovery.store.tables.departures import Departure
-from discovery.store.tables.drains import Drain
-from discovery.store.tables.interning import LoadInterner
-from discovery.store.tables.leases import LeaseRecord
-from discovery.store.tables.ledger import OwnerRow, Scope
-from discovery.store.tables.state import StagedRestore, Tables
+from discovery.cluster.store.tables.audit import AuditRecord
+from discovery.cluster.store.tables.catalog import ServiceState, instance_size, settings_size
+from discovery.cluster.store.tables.changelog import ChangeLog
+from discovery.cluster.store.tables.departures import Departure
+from discovery.cluster.store.tables.drains import Drain
+from discovery.cluster.store.tables.interning import LoadInterner
+from discovery.cluster.store.tables.leases import LeaseRecord
+from discovery.cluster.store.tables.ledger import OwnerRow, Scope
+from discovery.cluster.store.tables.state import StagedRestore, Tables
 
 _FROZEN_REMEDY: Final = "take the snapshot of another node"  # only for errors that `apply` can return
 frame_decoder: Final = msgspec.msgpack.Decoder(tuple[str, msgspec.Raw])

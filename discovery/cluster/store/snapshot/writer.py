@@ -3,7 +3,8 @@
 Format 1 is a stream of frames, each a 4-byte big-endian length and a msgpack array ``[section, rows]``. ``head`` comes
 first, then the sections in the order of ``SECTIONS``, and finally ``end`` with the number of preceding frames. The
 stream may be split into chunks anywhere. Checksums belong to the file and the transfer. The reader
-(:mod:`discovery.store.snapshot.reader`) rejects a stream that is truncated, has trailing data or is inconsistent.
+(:mod:`discovery.cluster.store.snapshot.reader`) rejects a stream that is truncated, has trailing data or is
+inconsistent.
 """
 
 from __future__ import annotations
@@ -18,19 +19,19 @@ from typing import Any, Final, Literal, NamedTuple
 
 import msgspec
 
-from discovery import feature_levels, limits, service_settings
-from discovery.model import Change, ChangeSet, Event, InstanceRecord, KeyRecord, ServiceRecord, Token
-from discovery.reserved_keys import edge_keys
-from discovery.store.canonical import canonical_record, canonical_settings, canonical_token
-from discovery.store.tables.arrivals import Arrival
-from discovery.store.tables.audit import AuditRecord, by_id
-from discovery.store.tables.departures import Departure
-from discovery.store.tables.drains import Drain
-from discovery.store.tables.idempotency import StoredResult
-from discovery.store.tables.leases import LeaseRecord
-from discovery.store.tables.ledger import OwnerRow, owner_rows
-from discovery.store.tables.losses import Crashes, Loss, LostInstance
-from discovery.store.tables.state import Revocation, StagedRestore, Tables
+from discovery.base import feature_levels, limits, service_settings
+from discovery.base.model import Change, ChangeSet, Event, InstanceRecord, KeyRecord, ServiceRecord, Token
+from discovery.base.reserved_keys import edge_keys
+from discovery.cluster.store.canonical import canonical_record, canonical_settings, canonical_token
+from discovery.cluster.store.tables.arrivals import Arrival
+from discovery.cluster.store.tables.audit import AuditRecord, by_id
+from discovery.cluster.store.tables.departures import Departure
+from discovery.cluster.store.tables.drains import Drain
+from discovery.cluster.store.tables.idempotency import StoredResult
+from discovery.cluster.store.tables.leases import LeaseRecord
+from discovery.cluster.store.tables.ledger import OwnerRow, owner_rows
+from discovery.cluster.store.tables.losses import Crashes, Loss, LostInstance
+from discovery.cluster.store.tables.state import Revocation, StagedRestore, Tables
 
 FORMAT: Final = 1
 LENGTH: Final = struct.Struct(">I")
@@ -83,7 +84,7 @@ class Converter(NamedTuple):
     instance: Callable[[InstanceRecord], Any]
     settings: Callable[[ServiceRecord], Any] = lambda record: record
     tokens: Callable[[list[Token]], Iterable[Any]] = lambda tokens: tokens
-    hides_keys: bool = False  # leave out the keys of users, as :mod:`discovery.reserved_keys.edge_keys` describes
+    hides_keys: bool = False  # leave out the keys of users, as :mod:`discovery.base.reserved_keys.edge_keys` describes
 
 
 _CANONICAL: Final = Converter(canonical_record, settings=canonical_settings, tokens=partial(map, canonical_token))

@@ -2,7 +2,7 @@
 
 From feature level 8 every cluster has these keys, even if no client has written anything. They therefore do not make
 it "not empty" for a restore, and no delete by prefix removes them. They share their prefixes
-(:mod:`discovery.reserved_keys.own_keys`) with the records of Consul clients.
+(:mod:`discovery.base.reserved_keys.own_keys`) with the records of Consul clients.
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ from typing import Final
 
 import msgspec
 
-from discovery.model import KeyRecord
-from discovery.reserved_keys.agents import LIVENESS_CHECK, SETTINGS_KEY
-from discovery.reserved_keys.consul_names import CHECK_IDS, NODE_CHECKS, OUTPUTS
-from discovery.reserved_keys.core_keys import ALIVE, NODES, SUSPECTS
-from discovery.store.tables.leases import LeaseRecord
+from discovery.base.model import KeyRecord
+from discovery.base.reserved_keys.agents import LIVENESS_CHECK, SETTINGS_KEY
+from discovery.base.reserved_keys.catalog_names import CHECK_IDS, NODE_CHECKS, OUTPUTS
+from discovery.base.reserved_keys.core_keys import ALIVE, NODES, SUSPECTS
+from discovery.cluster.store.tables.leases import LeaseRecord
 
 _CHECK_PREFIXES: Final = (NODE_CHECKS, f"{ALIVE}/", CHECK_IDS, f"{OUTPUTS}/")
 _LIVENESS_KEY: Final = re.compile(rf"{ALIVE}/([^/]+)/{LIVENESS_CHECK}")

@@ -8,8 +8,8 @@ from __future__ import annotations
 from bisect import bisect_left, insort
 from collections import OrderedDict
 
-from discovery import limits
-from discovery.store.tables.brakes import ServiceKey
+from discovery.base import limits
+from discovery.cluster.store.tables.brakes import ServiceKey
 
 Arrival = tuple[tuple[ServiceKey, str], int]
 """The service and ID of an instance, and the time of its registration on the leader's wall clock, in Unix ms."""

@@ -15,9 +15,9 @@ from typing import Final, get_args
 import msgspec
 from msgspec.structs import astuple
 
-from discovery import limits
-from discovery.access import actors
-from discovery.command import AuditKind
+from discovery.base import limits
+from discovery.base.access import actors
+from discovery.base.command import AuditKind
 
 KINDS: Final[tuple[AuditKind, ...]] = get_args(AuditKind)
 _TRIMMED_PARTS: Final = 16  # a full kind drops one such part at a time, so that few writes pay for choosing it
@@ -30,7 +30,7 @@ class AuditRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     Args:
         id: its position in the trail, from 1. A snapshot row with ID 0 only holds the time of a kind's last loss.
         time_ms: the leader's wall clock in Unix ms.
-        actor: see :mod:`discovery.access.actors`.
+        actor: see :mod:`discovery.base.access.actors`.
         name: what was changed.
     """
 

@@ -17,13 +17,13 @@ from typing import Final
 
 import msgspec
 
-from discovery import feature_levels, limits
-from discovery.model import DEFAULTS_SERVICE, OWN_SERVICE, Instance, InstanceRecord
-from discovery.naming import sites
-from discovery.reserved_keys import consul_names
-from discovery.store.tables.agent_records import lease_agent
-from discovery.store.tables.catalog import Catalog, ServiceState
-from discovery.store.tables.leases import LeaseRecord, sorted_attachments
+from discovery.base import feature_levels, limits
+from discovery.base.model import DEFAULTS_SERVICE, OWN_SERVICE, Instance, InstanceRecord
+from discovery.base.naming import sites
+from discovery.base.reserved_keys import catalog_names
+from discovery.cluster.store.tables.agent_records import lease_agent
+from discovery.cluster.store.tables.catalog import Catalog, ServiceState
+from discovery.cluster.store.tables.leases import LeaseRecord, sorted_attachments
 
 PPM: Final = 1_000_000
 _LOSSES_MAX: Final = 16
@@ -169,7 +169,7 @@ def dependent_instances(lease: LeaseRecord, catalog: Catalog, level: int) -> lis
     """
     names, keys = sorted_attachments(lease)
     if keys and level >= feature_levels.RETENTION:
-        checked = filter(None, map(consul_names.checked_instance, keys))
+        checked = filter(None, map(catalog_names.checked_instance, keys))
         local = catalog.local.get(lease_agent(lease), ())  # no instance is local below level 8
         names = sorted({*names, *checked, *local})
     return [record for name in names if (record := catalog.instance(*name)) is not None]

@@ -13,13 +13,13 @@ from typing import Any, Final
 
 import msgspec
 
-from discovery.model import Change, Instance, InstanceRecord, Mirror, Service, ServiceRecord
-from discovery.naming import sites
-from discovery.naming.zones import AliasIndex
-from discovery.reserved_keys import consul_names
-from discovery.store.canonical import canonical_checks
-from discovery.store.tables.instance_index import InstanceIndex, Names, terms_of
-from discovery.traffic.marks import host_of
+from discovery.base.model import Change, Instance, InstanceRecord, Mirror, Service, ServiceRecord
+from discovery.base.naming import sites
+from discovery.base.naming.zones import AliasIndex
+from discovery.base.reserved_keys import catalog_names
+from discovery.base.traffic.marks import host_of
+from discovery.cluster.store.canonical import canonical_checks
+from discovery.cluster.store.tables.instance_index import InstanceIndex, Names, terms_of
 
 _UNSORTED_MAX: Final = 64  # with more changes between two reads, all names are sorted again
 _encode: Final = msgspec.msgpack.Encoder().encode
@@ -471,10 +471,10 @@ def mirrored_node(spec: Instance) -> str:
 
     The cluster node does not count: reads of that node scan all instances.
     """
-    if spec.mirror is None or spec.namespace != consul_names.NAMESPACE:
+    if spec.mirror is None or spec.namespace != catalog_names.NAMESPACE:
         return ""
     node = spec.mirror.node or spec.host
-    return "" if node == consul_names.CLUSTER_NODE else node
+    return "" if node == catalog_names.CLUSTER_NODE else node
 
 
 def _any_site(namespace: str, service: str) -> tuple[str, str]:

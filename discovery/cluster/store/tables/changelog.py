@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from collections import deque
 
-from discovery import limits
-from discovery.errors import Compacted, Unavailable
-from discovery.model import Change, ChangeSet, Event, InstanceRecord, KeyRecord
-from discovery.store.tables.catalog import mirror_size, routing_size
+from discovery.base import limits
+from discovery.base.errors import Compacted, Unavailable
+from discovery.base.model import Change, ChangeSet, Event, InstanceRecord, KeyRecord
+from discovery.cluster.store.tables.catalog import mirror_size, routing_size
 
 _CHANGE_BYTES = 256
 _RETAINED_FRACTION = 7 / 8  # compact in steps, so that waiters on the floor do not wake at every write

@@ -12,9 +12,9 @@ from typing import Final, Literal
 import msgspec
 from msgspec.structs import astuple
 
-from discovery import limits
-from discovery.model import EventKind, Instance
-from discovery.traffic.health import Hold, hold_of
+from discovery.base import limits
+from discovery.base.model import EventKind, Instance
+from discovery.base.traffic.health import Hold, hold_of
 
 Cause = Literal["deregistered"] | Hold
 DepartureKey = tuple[str, str, str, str]

@@ -1,7 +1,7 @@
 """Drains: ``draining`` and ``maintenance`` statuses set by operators, which outlast the lease of their instance.
 
-These are the rules of feature levels 7 to 13 (:mod:`discovery.store.apply.drains`).
-From level 14 the table only shrinks: see :mod:`discovery.store.apply.intents`.
+These are the rules of feature levels 7 to 13 (:mod:`discovery.cluster.store.apply.drains`).
+From level 14 the table only shrinks: see :mod:`discovery.cluster.store.apply.intents`.
 
 A client that lost its lease registers again without knowing that an operator took it out of service, so the store has
 to remember the drain.
@@ -18,9 +18,9 @@ from typing import Final, Literal
 import msgspec
 from msgspec.structs import replace
 
-from discovery import limits
-from discovery.command import Register, SetStatus
-from discovery.model import EventKind, Instance, Status
+from discovery.base import limits
+from discovery.base.command import Register, SetStatus
+from discovery.base.model import EventKind, Instance, Status
 
 InstanceKey = tuple[str, str, str]  # namespace, service, id
 _LEASE_LOST: Final = ("expired", "revoked")

@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from bisect import bisect_left, insort
 
-from discovery.model import Instance
-from discovery.reserved_keys import core_keys
-from discovery.store.tables.drains import InstanceKey
-from discovery.traffic import holds
-from discovery.traffic.holds import NO_INTENT, Intent
+from discovery.base.model import Instance
+from discovery.base.reserved_keys import core_keys
+from discovery.base.traffic import holds
+from discovery.base.traffic.holds import NO_INTENT, Intent
+from discovery.cluster.store.tables.drains import InstanceKey
 
 
 class Holds:

@@ -6,7 +6,8 @@ same log position. Log time can run up to 25% fast, so results are kept 25% long
 Each result is charged to its *owner*, the token that sent the request, in the quota ledger. Without tokens,
 results are counted by :func:`client_of`, so that a client which fills the table does not stop the others.
 
-Failure texts are replicated state and must not change; :mod:`discovery.store.failure_text` rewords them for users.
+Failure texts are replicated state and must not change; :mod:`discovery.cluster.store.failure_text` rewords them for
+users.
 """
 
 from __future__ import annotations
@@ -17,8 +18,8 @@ from typing import Final
 
 import msgspec
 
-from discovery import feature_levels, limits
-from discovery.command import (
+from discovery.base import feature_levels, limits
+from discovery.base.command import (
     Command,
     Deregister,
     DropToken,
@@ -36,9 +37,9 @@ from discovery.command import (
     Txn,
     Written,
 )
-from discovery.store.canonical import canonical_record, canonical_settings
-from discovery.store.tables.catalog import Catalog
-from discovery.store.tables.ledger import IDEMPOTENCY_KEYS, Ledger, share
+from discovery.cluster.store.canonical import canonical_record, canonical_settings
+from discovery.cluster.store.tables.catalog import Catalog
+from discovery.cluster.store.tables.ledger import IDEMPOTENCY_KEYS, Ledger, share
 
 _LEGACY_AGE_MS: Final = 600_000
 _FULL: Final = Failure("overloaded", "too many Idempotency-Keys within ten minutes: repeat later")
@@ -68,7 +69,7 @@ def client_of(key: str) -> str:
 
 
 def canonical_result(result: Result) -> Result:
-    """Return a result in the form that is stored and counted (see :mod:`discovery.store.canonical`)."""
+    """Return a result in the form that is stored and counted (see :mod:`discovery.cluster.store.canonical`)."""
     if isinstance(result, Written) and result.instance is not None:
         return msgspec.structs.replace(result, instance=canonical_record(result.instance))
     if isinstance(result, Written) and result.service is not None:

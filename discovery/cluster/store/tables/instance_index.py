@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from discovery.model import CONTAINER_HOST, Instance
-from discovery.traffic.reach import CLUSTER_ADDRESS, HOST_ADDRESS
+from discovery.base.model import CONTAINER_HOST, Instance
+from discovery.base.traffic.reach import CLUSTER_ADDRESS, HOST_ADDRESS
 
 Names = tuple[str, str, str]
 """The namespace, service and ID of an instance."""

@@ -12,10 +12,10 @@ from typing import Any
 
 import msgspec
 
-from discovery import feature_levels, limits
-from discovery.errors import FieldError
-from discovery.model import Checks, Event, Instance, Mirror, Port
-from discovery.validation import address_rules, health_rules, instance_rules, name_rules, number_rules
+from discovery.base import feature_levels, limits
+from discovery.base.errors import FieldError
+from discovery.base.model import Checks, Event, Instance, Mirror, Port
+from discovery.base.validation import address_rules, health_rules, instance_rules, name_rules, number_rules
 
 
 class InternPool[T]:

@@ -7,13 +7,13 @@ from collections.abc import Collection, Iterable, Iterator
 from copy import copy
 from typing import Final
 
-from discovery.feature_levels import LEVEL
-from discovery.model import Change, KeyRecord
-from discovery.reserved_keys import consul_names, core_keys, own_keys, sync_keys
-from discovery.store.tables import agent_records
-from discovery.store.tables.holds import Holds
-from discovery.store.tables.ledger import CONSUL_RECORDS, KEYS, Scope
-from discovery.store.tables.sorted_index import SortedIndex
+from discovery.base.feature_levels import LEVEL
+from discovery.base.model import Change, KeyRecord
+from discovery.base.reserved_keys import catalog_names, core_keys, own_keys, sync_keys
+from discovery.cluster.store.tables import agent_records
+from discovery.cluster.store.tables.holds import Holds
+from discovery.cluster.store.tables.ledger import CONSUL_RECORDS, KEYS, Scope
+from discovery.cluster.store.tables.sorted_index import SortedIndex
 
 _INDEXED: Final = (sync_keys.SITE_ROOT, core_keys.HOLDS, core_keys.SUSPECTS)
 _UNIX_MS_DIGITS_MAX: Final = 14
@@ -22,7 +22,7 @@ _LAST_CHAR: Final = "\U0010ffff"
 
 def key_scope(key: str) -> Scope:
     """Return the quota that a key counts against: the Consul API's own records have a separate one."""
-    return CONSUL_RECORDS if key.startswith(core_keys.ALL) and not key.startswith(consul_names.KV) else KEYS
+    return CONSUL_RECORDS if key.startswith(core_keys.ALL) and not key.startswith(catalog_names.KV) else KEYS
 
 
 class Keyspace:

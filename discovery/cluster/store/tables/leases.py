@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from discovery.model import Instance, Lease
+from discovery.base.model import Instance, Lease
 
 Attachment = tuple[str, str, str] | str  # an instance as (namespace, service, ID), or a key
 

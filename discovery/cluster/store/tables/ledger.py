@@ -10,8 +10,8 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from typing import Final, Literal
 
-from discovery.access.actors import TSIG_PREFIX
-from discovery.model import Token
+from discovery.base.access.actors import TSIG_PREFIX
+from discovery.base.model import Token
 
 Kind = Literal["instances", "services", "leases", "keys", "consul_records", "idempotency_keys"]
 """A kind of record, and the name of the resource that counts such records."""
@@ -37,8 +37,8 @@ BYTES_RESOURCE: Final[Mapping[Kind, str]] = {
 def owner_of(actor: str, tokens: Mapping[str, Token]) -> str:
     """Return the owner that a command is charged to, or an empty string.
 
-    The actor (:mod:`discovery.access.actors`) must not name an edge. A TSIG key counts as a token in a cluster that has
-    tokens. A node's own operator token is not in ``tokens`` and owns nothing.
+    The actor (:mod:`discovery.base.access.actors`) must not name an edge. A TSIG key counts as a token in a cluster
+    that has tokens. A node's own operator token is not in ``tokens`` and owns nothing.
     """
     if not tokens:
         return ""

@@ -11,7 +11,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from discovery.store.tables.audit import AuditRecord, AuditTrail
+from discovery.cluster.store.tables.audit import AuditRecord, AuditTrail
 
 _ID: Final = r"([\w.-]+)"
 _PARENT: Final = re.compile(rf"of history {_ID}")

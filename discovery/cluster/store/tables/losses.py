@@ -18,10 +18,10 @@ from collections.abc import Collection, Set
 import msgspec
 from msgspec.structs import astuple, replace
 
-from discovery import limits
-from discovery.model import EventKind, Instance, InstanceRecord
-from discovery.store.tables.brakes import ServiceKey
-from discovery.traffic.holds import Absence, is_same_process
+from discovery.base import limits
+from discovery.base.model import EventKind, Instance, InstanceRecord
+from discovery.base.traffic.holds import Absence, is_same_process
+from discovery.cluster.store.tables.brakes import ServiceKey
 
 
 class Loss(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from itertools import takewhile
 
-from discovery import limits
-from discovery.model import Event
-from discovery.store.tables.instance_index import Names
+from discovery.base import limits
+from discovery.base.model import Event
+from discovery.cluster.store.tables.instance_index import Names
 
 
 class MarkLog:

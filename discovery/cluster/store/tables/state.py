@@ -4,24 +4,24 @@ from __future__ import annotations
 
 from collections import deque
 
-from discovery import limits
-from discovery.model import REPLICATED, ChangeSet, Instance, Token
-from discovery.store.tables.arrivals import Arrivals
-from discovery.store.tables.audit import AuditTrail
-from discovery.store.tables.brakes import Brakes
-from discovery.store.tables.catalog import Catalog
-from discovery.store.tables.changelog import ChangeLog, EventLog
-from discovery.store.tables.departures import Departures
-from discovery.store.tables.drains import Drains
-from discovery.store.tables.idempotency import IdempotencyTable
-from discovery.store.tables.interning import Interner
-from discovery.store.tables.keyspace import Keyspace
-from discovery.store.tables.leases import Leases
-from discovery.store.tables.ledger import Ledger
-from discovery.store.tables.losses import Losses
-from discovery.store.tables.mark_log import MarkLog
-from discovery.traffic import holds
-from discovery.traffic.holds import Intent
+from discovery.base import limits
+from discovery.base.model import REPLICATED, ChangeSet, Instance, Token
+from discovery.base.traffic import holds
+from discovery.base.traffic.holds import Intent
+from discovery.cluster.store.tables.arrivals import Arrivals
+from discovery.cluster.store.tables.audit import AuditTrail
+from discovery.cluster.store.tables.brakes import Brakes
+from discovery.cluster.store.tables.catalog import Catalog
+from discovery.cluster.store.tables.changelog import ChangeLog, EventLog
+from discovery.cluster.store.tables.departures import Departures
+from discovery.cluster.store.tables.drains import Drains
+from discovery.cluster.store.tables.idempotency import IdempotencyTable
+from discovery.cluster.store.tables.interning import Interner
+from discovery.cluster.store.tables.keyspace import Keyspace
+from discovery.cluster.store.tables.leases import Leases
+from discovery.cluster.store.tables.ledger import Ledger
+from discovery.cluster.store.tables.losses import Losses
+from discovery.cluster.store.tables.mark_log import MarkLog
 
 Revocation = tuple[str, int]
 """The name and ``created_ms`` of a token. They stay the same in a rotation, but not if the name is used again."""
@@ -57,8 +57,8 @@ class StagedRestore:
 class Tables:
     """The tables of one state machine.
 
-    Only :class:`discovery.store.apply.context.ApplyContext` modifies them, or :mod:`discovery.store.replica` on an
-    edge.
+    Only :class:`discovery.cluster.store.apply.context.ApplyContext` modifies them, or
+    :mod:`discovery.cluster.store.replica` on an edge.
 
     Attributes:
         history: ID of this sequence of revisions; empty until the cluster is bootstrapped.

@@ -16,25 +16,25 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from discovery import limits
-from discovery.command import Batch, Guards, Put
-from discovery.conditions import Condition
-from discovery.errors import PreconditionFailed, RegistryError
-from discovery.model import ChangeSet, KeyRecord
-from discovery.naming import sites
-from discovery.network.daemon.address_plan import Service, candidates, service_of
-from discovery.registry import address_release
-from discovery.registry.agent_directory import AgentDirectory
-from discovery.registry.leader_loop import LeaderLoop, scan_keys
-from discovery.registry.service import Registry
-from discovery.reserved_keys import core_keys, overlay_blocks, service_addresses
-from discovery.reserved_keys.agents import stored_settings
-from discovery.reserved_keys.overlay_blocks import Table
-from discovery.reserved_keys.service_addresses import AddressRecord
-from discovery.store import Store
-from discovery.traffic import balancing
-from discovery.traffic.reach import block_of
-from discovery.traffic.subnet_users import SubnetUsers
+from discovery.base import limits
+from discovery.base.command import Batch, Guards, Put
+from discovery.base.conditions import Condition
+from discovery.base.errors import PreconditionFailed, RegistryError
+from discovery.base.model import ChangeSet, KeyRecord
+from discovery.base.naming import sites
+from discovery.base.reserved_keys import core_keys, overlay_blocks, service_addresses
+from discovery.base.reserved_keys.agents import stored_settings
+from discovery.base.reserved_keys.overlay_blocks import Table
+from discovery.base.reserved_keys.service_addresses import AddressRecord
+from discovery.base.traffic import balancing
+from discovery.base.traffic.reach import block_of
+from discovery.base.traffic.subnet_users import SubnetUsers
+from discovery.cluster.registry import address_release
+from discovery.cluster.registry.agent_directory import AgentDirectory
+from discovery.cluster.registry.leader_loop import LeaderLoop, scan_keys
+from discovery.cluster.registry.service import Registry
+from discovery.cluster.store import Store
+from discovery.containers.network.daemon.address_plan import Service, candidates, service_of
 
 ACTOR: Final = "service addresses"
 SERVICES_PER_WRITE: Final = 250

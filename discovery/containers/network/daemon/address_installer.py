@@ -12,28 +12,28 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery import limits
-from discovery.agent.view import HostView
 from discovery.api.agents.overlay_hosts import OverlayReader
-from discovery.conditions import Condition
-from discovery.config.schema import Config
+from discovery.base import limits
+from discovery.base.conditions import Condition
+from discovery.base.config.schema import Config
+from discovery.base.model import ChangeSet
+from discovery.base.reserved_keys import core_keys, openings, overlay_blocks, project_keys, service_addresses
+from discovery.base.reserved_keys.agents import stored_settings
+from discovery.base.reserved_keys.core_keys import ALIVE
+from discovery.base.system.saved_copy import SavedCopy
+from discovery.base.system.state_file import StateFile
+from discovery.base.system.tasks import wait_for_event
+from discovery.base.traffic.hosts import AddressState
+from discovery.base.traffic.selection import Position
+from discovery.cluster.registry.agent_directory import AgentDirectory
+from discovery.cluster.registry.projects import Projects
+from discovery.cluster.registry.served import ServedRegistry
 from discovery.containers.link import Link
 from discovery.containers.model import overlay_files
 from discovery.containers.model.messages import Peers
 from discovery.containers.model.overlay_files import Report, Services, is_recent
-from discovery.model import ChangeSet
-from discovery.network.daemon.address_plan import AddressPlan
-from discovery.registry.agent_directory import AgentDirectory
-from discovery.registry.projects import Projects
-from discovery.registry.served import ServedRegistry
-from discovery.reserved_keys import core_keys, openings, overlay_blocks, project_keys, service_addresses
-from discovery.reserved_keys.agents import stored_settings
-from discovery.reserved_keys.core_keys import ALIVE
-from discovery.system.saved_copy import SavedCopy
-from discovery.system.state_file import StateFile
-from discovery.system.tasks import wait_for_event
-from discovery.traffic.hosts import AddressState
-from discovery.traffic.selection import Position
+from discovery.containers.network.daemon.address_plan import AddressPlan
+from discovery.host.agent.view import HostView
 
 TICK_S: Final = 2.0
 PAUSE_S: Final = 0.02  # between two rounds, so that a burst of changes is written once
@@ -68,7 +68,7 @@ class AddressInstaller:
 
     Attributes:
         state: what the DNS workers must know.
-        is_balancing, silent_peers: for :class:`discovery.traffic.hosts.HostNetwork`.
+        is_balancing, silent_peers: for :class:`discovery.base.traffic.hosts.HostNetwork`.
     """
 
     def __init__(self, config: Config, registry: ServedRegistry, link: Link, on_change: Callable[[], None]) -> None:

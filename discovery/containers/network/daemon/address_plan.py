@@ -12,14 +12,14 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from discovery.base.model import DEFAULTS_SERVICE, Change, Instance, KeyRecord
+from discovery.base.naming import sites
+from discovery.base.reserved_keys import service_addresses, sync_keys
+from discovery.base.traffic import balancing, health, marks, projects, reach, selection
+from discovery.base.traffic.selection import Position
+from discovery.base.traffic.subnet_users import SubnetUsers
+from discovery.cluster.store import Store
 from discovery.containers.model.overlay_files import Backend, BalancedService, Services, is_recent
-from discovery.model import DEFAULTS_SERVICE, Change, Instance, KeyRecord
-from discovery.naming import sites
-from discovery.reserved_keys import service_addresses, sync_keys
-from discovery.store import Store
-from discovery.traffic import balancing, health, marks, projects, reach, selection
-from discovery.traffic.selection import Position
-from discovery.traffic.subnet_users import SubnetUsers
 
 GRACE_S: Final = 15.0
 """The time in which a lease's expiry may turn out to be its agent's, and in which a returned agent restores it."""

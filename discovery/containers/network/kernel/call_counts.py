@@ -8,9 +8,9 @@ from typing import Final
 
 import msgspec
 
-from discovery.network.kernel import nftables
-from discovery.network.kernel.rules import CALLS_MAX, CALLS_TABLE, TABLE
-from discovery.network.model.calls import Call
+from discovery.containers.network.kernel import nftables
+from discovery.containers.network.kernel.rules import CALLS_MAX, CALLS_TABLE, TABLE
+from discovery.containers.network.model.calls import Call
 
 _PROTOCOLS: Final[dict[int, str]] = {socket.IPPROTO_TCP: "tcp", socket.IPPROTO_UDP: "udp"}
 

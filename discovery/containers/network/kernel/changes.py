@@ -10,8 +10,8 @@ from functools import partial
 from ipaddress import IPv4Network
 from typing import Final
 
-from discovery.network.kernel import nftables, routing
-from discovery.system import netlink
+from discovery.base.system import netlink
+from discovery.containers.network.kernel import nftables, routing
 
 PAUSE_S: Final = 0.5  # between two reactions, because a firewall's reload or a container's start is many changes
 

@@ -16,14 +16,14 @@ from ipaddress import IPv4Network
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from discovery.config.upstreams import DNS_PORT
-from discovery.mappings import changed_keys
-from discovery.network.kernel.nftables import NETLINK_NETFILTER
-from discovery.network.model import access
-from discovery.network.model.plan import KernelPlan, destinations, gateway
-from discovery.system import netlink
-from discovery.traffic import reach
-from discovery.traffic.reach import block_of
+from discovery.base.config.upstreams import DNS_PORT
+from discovery.base.mappings import changed_keys
+from discovery.base.system import netlink
+from discovery.base.traffic import reach
+from discovery.base.traffic.reach import block_of
+from discovery.containers.network.kernel.nftables import NETLINK_NETFILTER
+from discovery.containers.network.model import access
+from discovery.containers.network.model.plan import KernelPlan, destinations, gateway
 
 _CT_NEW, _CT_GET, _CT_DELETE = 0x100, 0x101, 0x102  # linux/netfilter/nfnetlink_conntrack.h
 _ORIGINAL, _REPLY, _PROTOCOL_INFO, _FILTER = 1, 2, 4, 25

@@ -15,9 +15,9 @@ import time
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
-from discovery.conditions import Condition
-from discovery.mappings import changed_keys
-from discovery.network.kernel import (
+from discovery.base.conditions import Condition
+from discovery.base.mappings import changed_keys
+from discovery.containers.network.kernel import (
     call_counts,
     conntrack,
     fence_table,
@@ -28,10 +28,10 @@ from discovery.network.kernel import (
     rules,
     service_table,
 )
-from discovery.network.model.calls import Call
-from discovery.network.model.fence import Fence
-from discovery.network.model.host import INTERFACE, HostState
-from discovery.network.model.plan import Balancing, KernelPlan, Tunnel
+from discovery.containers.network.model.calls import Call
+from discovery.containers.network.model.fence import Fence
+from discovery.containers.network.model.host import INTERFACE, HostState
+from discovery.containers.network.model.plan import Balancing, KernelPlan, Tunnel
 
 logger: Final = logging.getLogger(__name__)
 

@@ -10,8 +10,8 @@ from collections.abc import Iterable
 from string import Template
 from typing import Final
 
-from discovery.network.model.fence import Fence
-from discovery.traffic import reach
+from discovery.base.traffic import reach
+from discovery.containers.network.model.fence import Fence
 
 TABLE: Final = "discovery_fence"
 REFUSED_MARK: Final = "0x200"

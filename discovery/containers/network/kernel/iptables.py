@@ -10,7 +10,7 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from discovery.network.kernel.rules import ALLOWED_MARK
+from discovery.containers.network.kernel.rules import ALLOWED_MARK
 
 FORWARD: Final = "FORWARD"
 USER_CHAIN: Final = "DOCKER-USER"

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from ipaddress import IPv4Network
 from typing import Final
 
-from discovery.network.model.host import INTERFACE, MAIN_TABLE, RULE_PROTOCOL, HostState
-from discovery.network.model.plan import MTU, PORT, VNI, KernelPlan, Tunnel, gateway, mac
+from discovery.containers.network.model.host import INTERFACE, MAIN_TABLE, RULE_PROTOCOL, HostState
+from discovery.containers.network.model.plan import MTU, PORT, VNI, KernelPlan, Tunnel, gateway, mac
 
 KNOWN_PORTS_GROUP: Final = PORT
 """The device group of the bridge ports that may get calls."""

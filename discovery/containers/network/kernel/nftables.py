@@ -9,9 +9,9 @@ import struct
 from collections.abc import Iterator
 from typing import Final
 
-from discovery.network.kernel import fence_table, service_table
-from discovery.network.kernel.rules import CALLS_TABLE, COUNTING_SETS, GUARD_CHAINS, TABLE
-from discovery.system import netlink
+from discovery.base.system import netlink
+from discovery.containers.network.kernel import fence_table, service_table
+from discovery.containers.network.kernel.rules import CALLS_TABLE, COUNTING_SETS, GUARD_CHAINS, TABLE
 
 NETLINK_NETFILTER: Final = 12
 _NFNLGRP_NFTABLES: Final = 1 << 6  # linux/netfilter/nfnetlink.h

@@ -18,12 +18,12 @@ import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Final, NamedTuple
 
-from discovery.conditions import Condition
-from discovery.network.model.plan import MTU, PORT, TCP_IP_BYTES, VXLAN_BYTES, gateway
-from discovery.reserved_keys.overlay_blocks import OverlayHost
-from discovery.system.tasks import wait_for_event
-from discovery.text import brief
-from discovery.traffic import nat
+from discovery.base.conditions import Condition
+from discovery.base.reserved_keys.overlay_blocks import OverlayHost
+from discovery.base.system.tasks import wait_for_event
+from discovery.base.text import brief
+from discovery.base.traffic import nat
+from discovery.containers.network.model.plan import MTU, PORT, TCP_IP_BYTES, VXLAN_BYTES, gateway
 
 logger: Final = logging.getLogger(__name__)
 

@@ -15,8 +15,8 @@ from collections.abc import Iterator, Mapping
 from ipaddress import IPv4Network
 from typing import Final
 
-from discovery.network.model.host import INTERFACE, MAIN_TABLE, RULE_PROTOCOL, HostState, Link, Route
-from discovery.system import netlink
+from discovery.base.system import netlink
+from discovery.containers.network.model.host import INTERFACE, MAIN_TABLE, RULE_PROTOCOL, HostState, Link, Route
 
 _RTM_DELLINK, _RTM_SETLINK = 17, 19  # linux/rtnetlink.h
 _RTM_NEWROUTE, _RTM_DELROUTE, _RTM_GETROUTE = 24, 25, 26

@@ -11,10 +11,10 @@ from operator import itemgetter
 from string import Template
 from typing import Final, NamedTuple
 
-from discovery.network.model import access
-from discovery.network.model.access import Access
-from discovery.network.model.host import INTERFACE
-from discovery.network.model.plan import PORT, VNI, KernelPlan, gateway
+from discovery.containers.network.model import access
+from discovery.containers.network.model.access import Access
+from discovery.containers.network.model.host import INTERFACE
+from discovery.containers.network.model.plan import PORT, VNI, KernelPlan, gateway
 
 TABLE: Final = "discovery_overlay"
 TABLES: Final = (f"ip {TABLE}", f"ip6 {TABLE}", f"bridge {TABLE}")

@@ -18,7 +18,7 @@ from collections.abc import Iterator, Mapping
 from string import Template
 from typing import Final
 
-from discovery.network.model.plan import ANY_PORT, Slots, Tunnel, destinations, gateway
+from discovery.containers.network.model.plan import ANY_PORT, Slots, Tunnel, destinations, gateway
 
 TABLE: Final = "discovery_services"
 _IN: Final = f"ip {TABLE}"

@@ -1,7 +1,7 @@
 """Decide which callers reach every port of this host's private containers, and how its own callers appear. No I/O.
 
-The rule is in :mod:`discovery.traffic.projects`. A call from a host with private projects to another such host has one
-of these sources in the caller's block:
+The rule is in :mod:`discovery.base.traffic.projects`. A call from a host with private projects to another such host has
+one of these sources in the caller's block:
 
 - ``.1``: a container outside the projects. A host without private projects uses it for all its calls.
 - ``.255``: the host itself.
@@ -19,12 +19,12 @@ from typing import Final
 
 import msgspec
 
-from discovery.network.model.ledger import Ledger
-from discovery.network.model.targets import Caller, Target
-from discovery.reserved_keys.overlay_blocks import OverlayHost
-from discovery.syntax.inputs import IPV4
-from discovery.traffic.projects import CallerGroup, GroupAddress, Opening
-from discovery.traffic.reach import block_of
+from discovery.base.reserved_keys.overlay_blocks import OverlayHost
+from discovery.base.syntax.inputs import IPV4
+from discovery.base.traffic.projects import CallerGroup, GroupAddress, Opening
+from discovery.base.traffic.reach import block_of
+from discovery.containers.network.model.ledger import Ledger
+from discovery.containers.network.model.targets import Caller, Target
 
 UNIDENTIFIED, OUTSIDER, HOST = 0, 1, 255
 _GROUP_START: Final = "{"  # of an ID in the ledger; that of a container is hexadecimal

@@ -8,16 +8,16 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Final, NamedTuple
 
-from discovery.conditions import Condition
+from discovery.base.conditions import Condition
+from discovery.base.traffic import balancing, projects, reach
+from discovery.base.traffic.calls import OTHER_PORTS, CallerName, Reason, Tally
+from discovery.base.traffic.container_names import UNKNOWN_PROJECT
+from discovery.base.traffic.projects import EVERY, CallerGroup, Opening, PrivateContainer
 from discovery.containers.model import compose
 from discovery.containers.model.container import Inspected
 from discovery.containers.model.overlay_files import BalancedService
-from discovery.network.model.plan import KernelPlan, destinations, gateway
-from discovery.network.model.targets import Caller, Target
-from discovery.traffic import balancing, projects, reach
-from discovery.traffic.calls import OTHER_PORTS, CallerName, Reason, Tally
-from discovery.traffic.container_names import UNKNOWN_PROJECT
-from discovery.traffic.projects import EVERY, CallerGroup, Opening, PrivateContainer
+from discovery.containers.network.model.plan import KernelPlan, destinations, gateway
+from discovery.containers.network.model.targets import Caller, Target
 
 ADVICE_REFUSALS_MIN: Final = 10
 ADVICE_S: Final = 600.0

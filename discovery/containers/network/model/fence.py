@@ -13,10 +13,10 @@ from typing import Final
 
 import msgspec
 
+from discovery.base.traffic import reach
 from discovery.containers.model.container import Inspected
 from discovery.containers.model.host_roles import HostRoles
-from discovery.network.model.host import HostState, bridge_to
-from discovery.traffic import reach
+from discovery.containers.network.model.host import HostState, bridge_to
 
 _MAC: Final = re.compile(r"[0-9a-f]{2}(?::[0-9a-f]{2}){5}")
 

@@ -8,7 +8,7 @@ from typing import Final
 import msgspec
 
 from discovery.api.request.client_place import VIRTUAL_PORTS
-from discovery.traffic.hosts import OVERLAY_INTERFACE
+from discovery.base.traffic.hosts import OVERLAY_INTERFACE
 
 INTERFACE: Final = OVERLAY_INTERFACE
 MAIN_TABLE: Final = 254

@@ -16,7 +16,7 @@ from typing import Final
 
 import msgspec
 
-from discovery import limits
+from discovery.base import limits
 
 FIRST: Final = 2  # 1 is the host's own address
 SIZE: Final = limits.OVERLAY_CONTAINERS_MAX

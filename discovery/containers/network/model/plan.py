@@ -9,13 +9,13 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from discovery.conditions import Condition
+from discovery.base.conditions import Condition
+from discovery.base.reserved_keys import overlay_blocks
+from discovery.base.reserved_keys.overlay_blocks import OverlayHost
 from discovery.containers.model.overlay_files import Membership
-from discovery.network.model.access import Access
-from discovery.network.model.host import INTERFACE, HostState
-from discovery.network.model.targets import Caller, Target
-from discovery.reserved_keys import overlay_blocks
-from discovery.reserved_keys.overlay_blocks import OverlayHost
+from discovery.containers.network.model.access import Access
+from discovery.containers.network.model.host import INTERFACE, HostState
+from discovery.containers.network.model.targets import Caller, Target
 
 PORT: Final = 4790  # Swarm uses VXLAN's usual port, 4789
 VNI: Final = 210

@@ -10,16 +10,16 @@ from collections.abc import Collection, Iterable, Mapping
 from ipaddress import IPv4Network, collapse_addresses
 from typing import NamedTuple
 
-from discovery import limits
+from discovery.base import limits
+from discovery.base.reserved_keys.overlay_blocks import OverlayHost
+from discovery.base.syntax.inputs import IPV4
+from discovery.base.traffic import balancing, reach
+from discovery.base.traffic.reach import block_of
+from discovery.base.traffic.subnet_users import SubnetUsers
 from discovery.containers.model.overlay_files import CONFIRMED_S_MAX, Backend, BalancedService, Services, is_recent
-from discovery.network.model.host import HostState
-from discovery.network.model.plan import ANY_PORT, Balancing, ServiceRules, Slots, Tunnel
-from discovery.network.model.targets import Target
-from discovery.reserved_keys.overlay_blocks import OverlayHost
-from discovery.syntax.inputs import IPV4
-from discovery.traffic import balancing, reach
-from discovery.traffic.reach import block_of
-from discovery.traffic.subnet_users import SubnetUsers
+from discovery.containers.network.model.host import HostState
+from discovery.containers.network.model.plan import ANY_PORT, Balancing, ServiceRules, Slots, Tunnel
+from discovery.containers.network.model.targets import Target
 
 
 class _Surroundings(NamedTuple):

@@ -10,12 +10,12 @@ import math
 from collections.abc import Collection, Container, Iterable, Mapping
 from typing import Final
 
-from discovery import limits
-from discovery.network.model import access
-from discovery.network.model.targets import Target
-from discovery.reserved_keys.overlay_blocks import OverlayHost
-from discovery.traffic.container_names import NO_PROJECT, UNKNOWN_PROJECT
-from discovery.traffic.projects import GroupAddress
+from discovery.base import limits
+from discovery.base.reserved_keys.overlay_blocks import OverlayHost
+from discovery.base.traffic.container_names import NO_PROJECT, UNKNOWN_PROJECT
+from discovery.base.traffic.projects import GroupAddress
+from discovery.containers.network.model import access
+from discovery.containers.network.model.targets import Target
 
 SPREAD_S: Final = 2.0
 """The time in which the hosts follow a change of the registry."""

@@ -7,6 +7,10 @@ from typing import NamedTuple
 
 import msgspec
 
+from discovery.base.model import Port
+from discovery.base.reserved_keys.agents import is_loopback
+from discovery.base.traffic.container_meta import Unmapped
+from discovery.base.traffic.projects import CallerGroup, PrivateContainer
 from discovery.containers.model import compose
 from discovery.containers.model.address import Endpoint, resolve_endpoint
 from discovery.containers.model.container import Binding, Container, Inspected
@@ -14,11 +18,7 @@ from discovery.containers.model.desired import Key, Options
 from discovery.containers.model.labels import ServiceSpec
 from discovery.containers.model.private_projects import group_of
 from discovery.containers.model.selection import select_services
-from discovery.model import Port
-from discovery.network.model.host import Link, bridge_to
-from discovery.reserved_keys.agents import is_loopback
-from discovery.traffic.container_meta import Unmapped
-from discovery.traffic.projects import CallerGroup, PrivateContainer
+from discovery.containers.network.model.host import Link, bridge_to
 
 
 class Attachment(msgspec.Struct, frozen=True):

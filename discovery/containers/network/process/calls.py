@@ -15,18 +15,18 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from discovery import limits
+from discovery.base import limits
+from discovery.base.conditions import Condition
+from discovery.base.system.saved_copy import SavedCopy
+from discovery.base.system.state_file import StateFile
+from discovery.base.traffic import projects, reach
+from discovery.base.traffic.calls import HostCalls
 from discovery.client.protocol import Unreachable, path, with_query
-from discovery.conditions import Condition
+from discovery.containers.network.kernel import control
+from discovery.containers.network.kernel.call_counts import Readings
+from discovery.containers.network.model import calls
+from discovery.containers.network.model.calls import Callee, Counted, Situation
 from discovery.containers.tracker.daemon import Daemon
-from discovery.network.kernel import control
-from discovery.network.kernel.call_counts import Readings
-from discovery.network.model import calls
-from discovery.network.model.calls import Callee, Counted, Situation
-from discovery.system.saved_copy import SavedCopy
-from discovery.system.state_file import StateFile
-from discovery.traffic import projects, reach
-from discovery.traffic.calls import HostCalls
 
 logger: Final = logging.getLogger(__name__)
 

@@ -12,13 +12,13 @@ from typing import Final, NamedTuple, cast
 
 from msgspec.structs import replace
 
-from discovery import limits
+from discovery.base import limits
+from discovery.base.traffic.container_meta import UNMAPPED
+from discovery.base.traffic.reach import CLUSTER_ADDRESS, CLUSTER_PORTS, CLUSTER_PORTS_MAX
+from discovery.base.traffic.roles import Role
 from discovery.containers.model.desired import Claim
 from discovery.containers.model.overlay_files import ClusterAddress
 from discovery.containers.tracker.plan import Cause, ClaimSink
-from discovery.traffic.container_meta import UNMAPPED
-from discovery.traffic.reach import CLUSTER_ADDRESS, CLUSTER_PORTS, CLUSTER_PORTS_MAX
-from discovery.traffic.roles import Role
 
 HOLD_S: Final = 5.0
 _CAUSES: Final[dict[Role, Cause]] = {

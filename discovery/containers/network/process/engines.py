@@ -12,12 +12,12 @@ from urllib.parse import urlsplit
 
 from msgspec.structs import replace
 
-from discovery.conditions import Condition
+from discovery.base.conditions import Condition
+from discovery.base.reserved_keys.agents import is_loopback
 from discovery.containers.model.container import EngineNetwork, Inspected
 from discovery.containers.tracker.engine import Engine
 from discovery.containers.tracker.inventory import Reader
 from discovery.containers.tracker.watcher import EngineWatcher
-from discovery.reserved_keys.agents import is_loopback
 
 _ANY_DESTINATION: Final = "00000000"
 

@@ -1,4 +1,4 @@
-"""Keep the fence (:mod:`discovery.network.model.fence`) in the kernel, from before the engines start."""
+"""Keep the fence (:mod:`discovery.containers.network.model.fence`) in the kernel, from before the engines start."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ from typing import Final
 
 import msgspec
 
-from discovery.conditions import Condition
+from discovery.base.conditions import Condition
+from discovery.base.system.saved_copy import SavedCopy
+from discovery.base.system.state_file import StateFile
 from discovery.containers.model.container import Inspected
 from discovery.containers.model.host_roles import HostRoles
-from discovery.network.kernel import control, nftables
-from discovery.network.model.fence import Fence, plan_fence, subnets_of
-from discovery.network.model.host import HostState
-from discovery.network.process.engines import LocalEngine
-from discovery.system.saved_copy import SavedCopy
-from discovery.system.state_file import StateFile
+from discovery.containers.network.kernel import control, nftables
+from discovery.containers.network.model.fence import Fence, plan_fence, subnets_of
+from discovery.containers.network.model.host import HostState
+from discovery.containers.network.process.engines import LocalEngine
 
 logger: Final = logging.getLogger(__name__)
 

@@ -24,44 +24,45 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery import __version__, conditions, limits
-from discovery.agent.record_file import boot_id
-from discovery.conditions import Condition
+from discovery import __version__
+from discovery.base import conditions, limits
+from discovery.base.conditions import Condition
+from discovery.base.naming.environments import namespace_in
+from discovery.base.system import process
+from discovery.base.system.saved_copy import SavedCopy
+from discovery.base.system.sd_notify import Notifier
+from discovery.base.system.state_file import StateFile
+from discovery.base.system.tasks import wait_for_event
+from discovery.base.traffic.container_meta import Unmapped
+from discovery.base.traffic.container_names import UNKNOWN_PROJECT
+from discovery.base.traffic.projects import CallerGroup, GroupAddress
+from discovery.base.traffic.roles import Role, Roles
 from discovery.containers.model import compose, overlay_files
 from discovery.containers.model.container import Container, Inspected
 from discovery.containers.model.desired import Options
 from discovery.containers.model.host_roles import HostRoles
 from discovery.containers.model.messages import Peers
 from discovery.containers.model.overlay_files import ClusterAddress, Report, Services
+from discovery.containers.network.kernel import changes, control
+from discovery.containers.network.kernel.probes import Probes
+from discovery.containers.network.kernel.rules import ALLOWED_MARK
+from discovery.containers.network.model import access, ledger, services, sources
+from discovery.containers.network.model.calls import Situation
+from discovery.containers.network.model.host import HostState, Link
+from discovery.containers.network.model.plan import KernelPlan, Tunnel, closed_bridges, plan_tunnel
+from discovery.containers.network.model.targets import Caller, Target, callers_of, target_of
+from discovery.containers.network.process import calls, fences, stand_in
+from discovery.containers.network.process.cluster_addresses import ClusterAddresses
+from discovery.containers.network.process.engines import LocalEngine
+from discovery.containers.network.process.membership import OverlayMembership
+from discovery.containers.network.process.project_roles import ProjectRoles
 from discovery.containers.tracker import main as tracker
 from discovery.containers.tracker.daemon import Daemon
 from discovery.containers.tracker.plan import ClaimSink
 from discovery.containers.tracker.resolver_watcher import own_addresses
 from discovery.containers.tracker.tasks import TrackerTasks
 from discovery.containers.tracker.watcher import EngineWatcher
-from discovery.naming.environments import namespace_in
-from discovery.network.kernel import changes, control
-from discovery.network.kernel.probes import Probes
-from discovery.network.kernel.rules import ALLOWED_MARK
-from discovery.network.model import access, ledger, services, sources
-from discovery.network.model.calls import Situation
-from discovery.network.model.host import HostState, Link
-from discovery.network.model.plan import KernelPlan, Tunnel, closed_bridges, plan_tunnel
-from discovery.network.model.targets import Caller, Target, callers_of, target_of
-from discovery.network.process import calls, fences, stand_in
-from discovery.network.process.cluster_addresses import ClusterAddresses
-from discovery.network.process.engines import LocalEngine
-from discovery.network.process.membership import OverlayMembership
-from discovery.network.process.project_roles import ProjectRoles
-from discovery.system import process
-from discovery.system.saved_copy import SavedCopy
-from discovery.system.sd_notify import Notifier
-from discovery.system.state_file import StateFile
-from discovery.system.tasks import wait_for_event
-from discovery.traffic.container_meta import Unmapped
-from discovery.traffic.container_names import UNKNOWN_PROJECT
-from discovery.traffic.projects import CallerGroup, GroupAddress
-from discovery.traffic.roles import Role, Roles
+from discovery.host.agent.record_file import boot_id
 
 logger: Final = logging.getLogger(__name__)
 

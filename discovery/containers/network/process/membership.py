@@ -11,15 +11,15 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from discovery.base.conditions import Condition
+from discovery.base.reserved_keys.overlay_blocks import OVERLAP_REMEDY, OverlayHost, OverlayHosts, describe_overlaps
+from discovery.base.system.saved_copy import SavedCopy
+from discovery.base.system.state_file import StateFile
+from discovery.base.system.tasks import wait_for_event
 from discovery.client.async_http import AsyncClient
 from discovery.client.protocol import Unreachable, path
-from discovery.conditions import Condition
 from discovery.containers.model.overlay_files import BLOCK_REFUSED, MEMBERSHIP, Membership
-from discovery.network.model.sources import SPREAD_S
-from discovery.reserved_keys.overlay_blocks import OVERLAP_REMEDY, OverlayHost, OverlayHosts, describe_overlaps
-from discovery.system.saved_copy import SavedCopy
-from discovery.system.state_file import StateFile
-from discovery.system.tasks import wait_for_event
+from discovery.containers.network.model.sources import SPREAD_S
 
 RETRY_S: Final = 1.0
 _REFUSED_REMEDY: Final = (

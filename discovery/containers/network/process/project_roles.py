@@ -9,15 +9,15 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from discovery import limits
+from discovery.base import limits
+from discovery.base.conditions import Condition
+from discovery.base.system.saved_copy import SavedCopy
+from discovery.base.system.tasks import wait_for_event
+from discovery.base.text import brief
+from discovery.base.traffic.roles import RoleRequest, Roles
 from discovery.client.async_http import AsyncClient
 from discovery.client.protocol import Unreachable, path
-from discovery.conditions import Condition
 from discovery.containers.model.host_roles import HostRoles
-from discovery.system.saved_copy import SavedCopy
-from discovery.system.tasks import wait_for_event
-from discovery.text import brief
-from discovery.traffic.roles import RoleRequest, Roles
 
 RETRY_S: Final = 1.0
 TIMEOUT_S: Final = 2.5  # a new container's first lookup waits for 3 s

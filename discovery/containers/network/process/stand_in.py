@@ -13,11 +13,11 @@ import zlib
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
-from discovery.config.upstreams import DNS_PORT
+from discovery.base.config.upstreams import DNS_PORT
+from discovery.base.reserved_keys.overlay_blocks import OverlayHost, is_private
+from discovery.base.system.tasks import wait_for_event
+from discovery.containers.network.model.plan import Tunnel, gateway
 from discovery.containers.tracker.daemon import Daemon
-from discovery.network.model.plan import Tunnel, gateway
-from discovery.reserved_keys.overlay_blocks import OverlayHost, is_private
-from discovery.system.tasks import wait_for_event
 
 logger: Final = logging.getLogger(__name__)
 
@@ -38,7 +38,7 @@ def candidates(tunnel: Tunnel, hosts: Iterable[OverlayHost]) -> list[str]:
 
 def answers(address: str) -> bool:
     """Return whether a name server forwards for this host. It answers that name without an upstream."""
-    from discovery.system.dns_probe import ask  # an idle process needs no DNS library
+    from discovery.base.system.dns_probe import ask  # an idle process needs no DNS library
 
     with contextlib.suppress(OSError):
         return ask((address, DNS_PORT), "localhost", "A", "IN") == ["127.0.0.1"]

@@ -10,9 +10,9 @@ import contextlib
 from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple
 
-from discovery.agent.files.model import File
-from discovery.config.schema import Config
-from discovery.syntax import inputs
+from discovery.base.config.schema import Config
+from discovery.base.syntax import inputs
+from discovery.host.agent.files.model import File
 
 _WILDCARDS: Final = ("0.0.0.0", "::", "[::]")  # noqa: S104
 

@@ -16,9 +16,9 @@ from pathlib import PurePath
 
 from msgspec.structs import replace
 
-from discovery import limits
-from discovery.agent.entries import Name
-from discovery.agent.files.model import Definition, Directory, File
+from discovery.base import limits
+from discovery.host.agent.entries import Name
+from discovery.host.agent.files.model import Definition, Directory, File
 
 Files = Mapping[str, File]
 Awaited = Mapping[str, Sequence[str]]
@@ -30,7 +30,7 @@ def assemble(
     """Return the definitions in force.
 
     Args:
-        files: by path, as :func:`discovery.agent.files.loader.read` returns them.
+        files: by path, as :func:`discovery.host.agent.files.loader.read` returns them.
         previous: :attr:`Directory.written` of the previous reading.
         awaited, deferred: those fields of the previous reading's :class:`Directory`.
     """

@@ -7,11 +7,11 @@ import json
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
-from discovery.agent.entries import Kind, Name
-from discovery.agent.files.model import DEFINITIONS_MAX, Definition, File, InvalidFile
-from discovery.checks.results import Script
-from discovery.consul import check_definition, parsing
-from discovery.consul.fields import (
+from discovery.base.reserved_keys import catalog_names
+from discovery.base.reserved_keys.agents import LIVENESS_CHECK
+from discovery.cluster.catalog import check_definition, parsing
+from discovery.cluster.catalog.checks.results import Script
+from discovery.cluster.catalog.fields import (
     CHECK_BODY,
     SERVICE_BODY,
     ConsulError,
@@ -21,8 +21,8 @@ from discovery.consul.fields import (
     reject,
     string_field,
 )
-from discovery.reserved_keys import consul_names
-from discovery.reserved_keys.agents import LIVENESS_CHECK
+from discovery.host.agent.entries import Kind, Name
+from discovery.host.agent.files.model import DEFINITIONS_MAX, Definition, File, InvalidFile
 
 _KINDS: Final[dict[str, Kind]] = {"service": "service", "services": "service", "check": "check", "checks": "check"}
 _OBJECTS: Final = ("meta", "weights", "header", "taggedaddresses", "locality")
@@ -231,14 +231,14 @@ def _definition(kind: Kind, fields: object, file: str, datacenter: str) -> Defin
         weights = body.get("weights")
         if weights and isinstance(weights, dict):
             body["weights"] = {"warning": 1, **weights}  # only Consul's API takes a missing one as 0
-        registration = parsing.service(consul_names.CLUSTER_NODE, body, datacenter=datacenter)
+        registration = parsing.service(catalog_names.CLUSTER_NODE, body, datacenter=datacenter)
         id = service_id = registration.record.id
         label = registration.record.label
         address = registration.address
         ports = (registration.port, *(item["Port"] for item in registration.record.extra.get("Ports", ())))
         check_ids = tuple(check.id for check in registration.checks)
     else:
-        id = parsing.check(consul_names.CLUSTER_NODE, body, None, datacenter=datacenter).id
+        id = parsing.check(catalog_names.CLUSTER_NODE, body, None, datacenter=datacenter).id
         service_id = string_field(body, "ServiceID")
         check_ids = (id,)
         label = ""

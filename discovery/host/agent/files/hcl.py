@@ -11,8 +11,8 @@ import math
 import re
 from typing import Final
 
-from discovery import limits
-from discovery.agent.files.model import TOO_DEEP
+from discovery.base import limits
+from discovery.host.agent.files.model import TOO_DEEP
 
 _TOKEN: Final = re.compile(
     r"""(?:/\*.*?\*/|(?:\#|//)[^\n]*+|\s++)*+

@@ -13,10 +13,10 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery import limits
-from discovery.agent.files import assembly, consul_format, hcl, toml_format
-from discovery.agent.files.model import ANY_SERVICE, DEFINITIONS_MAX, TOO_DEEP, Directory, File, InvalidFile
-from discovery.system import user_files
+from discovery.base import limits
+from discovery.base.system import user_files
+from discovery.host.agent.files import assembly, consul_format, hcl, toml_format
+from discovery.host.agent.files.model import ANY_SERVICE, DEFINITIONS_MAX, TOO_DEEP, Directory, File, InvalidFile
 
 SUFFIXES: Final = (".json", ".hcl", ".toml")
 FILES_MAX: Final = 1_000

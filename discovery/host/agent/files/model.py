@@ -6,9 +6,9 @@ from typing import Any, Final
 
 import msgspec
 
-from discovery import limits
-from discovery.agent.entries import Name
-from discovery.checks.results import Script
+from discovery.base import limits
+from discovery.cluster.catalog.checks.results import Script
+from discovery.host.agent.entries import Name
 
 DEFINITIONS_MAX: Final = 1_000
 ANY_SERVICE: Final = ""
@@ -21,7 +21,7 @@ class Definition(msgspec.Struct, frozen=True):
 
     Args:
         body: the body of its registration in the Consul API, with the field names that
-            :func:`discovery.consul.fields.fold` returns. It contains no token and no command.
+            :func:`discovery.cluster.catalog.fields.fold` returns. It contains no token and no command.
         service_id: the service that it defines or belongs to; empty for a node check.
         check_ids: the checks that it defines.
         scripts: the commands of those checks that have one, by check ID.

@@ -11,13 +11,13 @@ from typing import Final
 
 import msgspec
 
-from discovery.agent import entries
-from discovery.agent.entries import Correction, Entry, Location, Name
-from discovery.agent.files.model import Definition, Directory
-from discovery.model import KeyRecord
-from discovery.reserved_keys import agents, consul_names, consul_records, core_keys
-from discovery.reserved_keys.consul_records import CheckRecord, ServiceRecord
-from discovery.store import Store
+from discovery.base.model import KeyRecord
+from discovery.base.reserved_keys import agents, catalog_names, catalog_records, core_keys
+from discovery.base.reserved_keys.catalog_records import CheckRecord, ServiceRecord
+from discovery.cluster.store import Store
+from discovery.host.agent import entries
+from discovery.host.agent.entries import Correction, Entry, Location, Name
+from discovery.host.agent.files.model import Definition, Directory
 
 KEYS_PER_PAGE: Final = 2_000
 
@@ -40,12 +40,12 @@ class Basis(msgspec.Struct, frozen=True):
 
 def _entry(store: Store, node: str, name: Name) -> ServiceRecord | CheckRecord | None:
     if name.kind == "check":
-        return consul_records.check_by_id(store.key, node, name.id)
-    return consul_records.service_by_id(store.key, consul_names.service_id_key(node, name.id))
+        return catalog_records.check_by_id(store.key, node, name.id)
+    return catalog_records.service_by_id(store.key, catalog_names.service_id_key(node, name.id))
 
 
 def _own_entry(store: Store, basis: Basis, name: Name) -> ServiceRecord | CheckRecord | None:
-    found = (_entry(store, node, name) for node in (basis.agent, consul_names.CLUSTER_NODE))
+    found = (_entry(store, node, name) for node in (basis.agent, catalog_names.CLUSTER_NODE))
     return next((entry for entry in found if entry is not None and entry.file_agent == basis.agent), None)
 
 
@@ -88,7 +88,7 @@ def released(store: Store, basis: Basis, definitions: Iterable[Definition]) -> s
 
 
 def _is_mirrored(store: Store, agent: str, service: Definition) -> bool:
-    stored = store.instance(consul_names.NAMESPACE, service.label, consul_names.mirror_id(agent, service.service_id))
+    stored = store.instance(catalog_names.NAMESPACE, service.label, catalog_names.mirror_id(agent, service.service_id))
     return stored is not None and stored.spec.mirror is not None
 
 
@@ -121,8 +121,8 @@ def _is_at(entry: Entry, definition: Definition) -> bool:
 
 def registered_names(store: Store, agent: str) -> Iterator[list[Name]]:
     """Yield the entries from an agent's files, in pages. The store may change between two pages."""
-    marker = b'"file_agent":' + consul_records.encode(agent)  # faster than decoding every record
-    for prefix in (consul_names.SERVICES, consul_names.CHECKS):
+    marker = b'"file_agent":' + catalog_records.encode(agent)  # faster than decoding every record
+    for prefix in (catalog_names.SERVICES, catalog_names.CHECKS):
         last = None
         while page := store.keys(prefix, last, KEYS_PER_PAGE):
             last, _ = page[-1]
@@ -131,7 +131,7 @@ def registered_names(store: Store, agent: str) -> Iterator[list[Name]]:
 
 def _names(prefix: str, values: Iterable[KeyRecord], agent: str) -> Iterator[Name]:
     for stored in values:
-        if prefix == consul_names.SERVICES:
+        if prefix == catalog_names.SERVICES:
             service = core_keys.decode(stored.value, ServiceRecord)
             if service is not None and service.file_agent == agent:
                 yield Name("service", service.id)

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from discovery.access.acl import Access
-from discovery.agent import commands, entries
-from discovery.agent.entries import Entry
-from discovery.agent.files.model import Definition
-from discovery.checks.allowlist import Allowlist
-from discovery.consul import check_definition, parsing
-from discovery.consul.planner import CatalogPlan
-from discovery.consul.scope import AgentScope
-from discovery.reserved_keys.agents import AgentInfo, Caller
-from discovery.store import Store
+from discovery.base.access.acl import Access
+from discovery.base.reserved_keys.agents import AgentInfo, Caller
+from discovery.cluster.catalog import check_definition, parsing
+from discovery.cluster.catalog.checks.allowlist import Allowlist
+from discovery.cluster.catalog.planner import CatalogPlan
+from discovery.cluster.catalog.scope import AgentScope
+from discovery.cluster.store import Store
+from discovery.host.agent import commands, entries
+from discovery.host.agent.entries import Entry
+from discovery.host.agent.files.model import Definition
 
 
 def caller_of(agent: AgentInfo) -> Caller:

@@ -11,10 +11,10 @@ from typing import Final, Literal
 import msgspec
 from msgspec.structs import replace
 
-from discovery.agent.files import agent_settings, assembly, loader
-from discovery.agent.files.model import Definition, Directory, File
-from discovery.config.schema import Config
-from discovery.system import atomic_file, file_changes
+from discovery.base.config.schema import Config
+from discovery.base.system import atomic_file, file_changes
+from discovery.host.agent.files import agent_settings, assembly, loader
+from discovery.host.agent.files.model import Definition, Directory, File
 
 logger: Final = logging.getLogger(__name__)
 

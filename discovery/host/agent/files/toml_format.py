@@ -6,13 +6,13 @@ import difflib
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
-from discovery.agent.files.model import DEFINITIONS_MAX, InvalidFile
-from discovery.reserved_keys.agents import LOCALITY_RULE, is_locality
-from discovery.reserved_keys.consul_names import NAMESPACE
-from discovery.syntax import inputs
-from discovery.system import user_files
-from discovery.traffic import placement
-from discovery.traffic.default_port import PREFERRED_NAME
+from discovery.base.reserved_keys.agents import LOCALITY_RULE, is_locality
+from discovery.base.reserved_keys.catalog_names import NAMESPACE
+from discovery.base.syntax import inputs
+from discovery.base.system import user_files
+from discovery.base.traffic import placement
+from discovery.base.traffic.default_port import PREFERRED_NAME
+from discovery.host.agent.files.model import DEFINITIONS_MAX, InvalidFile
 
 INTERVAL_DEFAULT: Final = "10s"
 _SECTIONS: Final = ("services", "service", "checks", "check")

@@ -1,4 +1,4 @@
-"""The Consul-compatible HTTP API. It translates requests for :mod:`discovery.consul`.
+"""The Consul-compatible HTTP API. It translates requests for :mod:`discovery.cluster.catalog`.
 
 :mod:`.routes` names the handler of each path; there is one module of handlers for each part of ``/v1/``. They reach
 the catalog through :mod:`.catalog_access`. :mod:`.protocol` has the wire format. See

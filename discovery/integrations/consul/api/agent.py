@@ -1,7 +1,7 @@
 """Handlers for ``/v1/agent``.
 
-Requests act on the agent that took them; see :mod:`discovery.consul.scope`. The generators here yield ``None`` where a
-long scan may pause; responses omit those items.
+Requests act on the agent that took them; see :mod:`discovery.cluster.catalog.scope`. The generators here yield ``None``
+where a long scan may pause; responses omit those items.
 """
 
 from __future__ import annotations
@@ -14,35 +14,16 @@ from typing import Any, Final, NoReturn
 from aiohttp import web
 from msgspec.structs import replace
 
-from discovery.api.consul.catalog_access import (
-    mirror_refusal,
-    reader_for,
-    scope_for,
-    service_topics,
-    writer_for,
-)
-from discovery.api.consul.protocol.filter import parse
-from discovery.api.consul.protocol.filter_fields import CHECK, SERVICE
-from discovery.api.consul.protocol.formats import check_json, service_json
-from discovery.api.consul.protocol.request import ConsulRequest, report_of
 from discovery.api.http.problem import TEXT
 from discovery.api.request import loopback
 from discovery.api.request.fence import OUTDATED_STATUS, Fence
 from discovery.api.request.pagination import in_slices
-from discovery.command import Register
-from discovery.consul import check_definition, check_plan, parsing, service_plan, takeover
-from discovery.consul.fields import CHECK_BODY, SERVICE_BODY, reject, string_field
-from discovery.consul.index import ALL_CHECKS, ALL_SERVICES, CatalogIndex
-from discovery.consul.ownership import Action, IdKind
-from discovery.consul.plan import BatchPlan
-from discovery.consul.planner import CatalogPlan
-from discovery.consul.reader import CatalogReader, ServiceEntry, stored_label
-from discovery.errors import PreconditionFailed
-from discovery.lease.ids import new_lease_id
-from discovery.model import Instance, Mirror
-from discovery.reserved_keys import consul_names
-from discovery.reserved_keys.agents import LIVENESS_CHECK
-from discovery.reserved_keys.consul_records import (
+from discovery.base.command import Register
+from discovery.base.errors import PreconditionFailed
+from discovery.base.model import Instance, Mirror
+from discovery.base.reserved_keys import catalog_names
+from discovery.base.reserved_keys.agents import LIVENESS_CHECK
+from discovery.base.reserved_keys.catalog_records import (
     MAINTENANCE,
     CheckRecord,
     NodeRecord,
@@ -51,9 +32,28 @@ from discovery.reserved_keys.consul_records import (
     key_of,
     maintenance_check,
 )
-from discovery.reserved_keys.mirrored import NODE_MAINTENANCE, SERVICE_MAINTENANCE
-from discovery.traffic.health import worst
-from discovery.validation import instance_rules
+from discovery.base.reserved_keys.mirrored import NODE_MAINTENANCE, SERVICE_MAINTENANCE
+from discovery.base.traffic.health import worst
+from discovery.base.validation import instance_rules
+from discovery.cluster.catalog import check_definition, check_plan, parsing, service_plan, takeover
+from discovery.cluster.catalog.fields import CHECK_BODY, SERVICE_BODY, reject, string_field
+from discovery.cluster.catalog.index import ALL_CHECKS, ALL_SERVICES, CatalogIndex
+from discovery.cluster.catalog.ownership import Action, IdKind
+from discovery.cluster.catalog.plan import BatchPlan
+from discovery.cluster.catalog.planner import CatalogPlan
+from discovery.cluster.catalog.reader import CatalogReader, ServiceEntry, stored_label
+from discovery.cluster.lease.ids import new_lease_id
+from discovery.integrations.consul.api.catalog_access import (
+    mirror_refusal,
+    reader_for,
+    scope_for,
+    service_topics,
+    writer_for,
+)
+from discovery.integrations.consul.protocol.filter import parse
+from discovery.integrations.consul.protocol.filter_fields import CHECK, SERVICE
+from discovery.integrations.consul.protocol.formats import check_json, service_json
+from discovery.integrations.consul.protocol.request import ConsulRequest, report_of
 
 _CATALOG_FIELDS: Final = frozenset({"CreateIndex", "ModifyIndex", "Proxy", "Connect"})
 
@@ -64,7 +64,7 @@ def _agent_entries(request: ConsulRequest) -> Iterator[ServiceEntry | None]:
     for location in CatalogIndex.of(request.call.registry.waiting).cluster_wide():
         yield None
         entry = reader.entry_at(*location)
-        if entry is None or entry.record is None or entry.node.name != consul_names.CLUSTER_NODE:
+        if entry is None or entry.record is None or entry.node.name != catalog_names.CLUSTER_NODE:
             continue
         is_hidden = reader.find(scope.node, entry.id) is not None
         if not is_hidden and scope.lists(BatchPlan(request.call.store), entry.record, entry.instance.spec):
@@ -107,7 +107,7 @@ def _reject_unknown(request: ConsulRequest, kind: IdKind, id: str) -> NoReturn:
     others = scope_for(request).other_nodes(BatchPlan(request.call.store), kind, id)
     others.sort(key=lambda node: node != request.call.caller.agent)
     node = next((node for node in others if find(node, id)), None)
-    if node == consul_names.CLUSTER_NODE:
+    if node == catalog_names.CLUSTER_NODE:
         text += f" Another host registered this ID on node {node}; register it at this agent too."
     elif node == request.call.caller.agent:
         text += f" This client's entry was removed, and the one on agent {node} belongs to another host."
@@ -195,7 +195,7 @@ async def _hand_over(request: ConsulRequest, id: str, sync: str) -> web.StreamRe
     def operation(catalog: CatalogPlan) -> None:
         nonlocal spec
         record = _service(request, catalog, id, "disrupt")
-        name = call.caller.agent if record.node == consul_names.CLUSTER_NODE else record.node
+        name = call.caller.agent if record.node == catalog_names.CLUSTER_NODE else record.node
         node = catalog.node(name) or NodeRecord(name, call.caller.agent_address)
         spec = service_plan.hand_over(catalog, record, node, sync)
 
@@ -317,7 +317,7 @@ async def report(verb: str, request: ConsulRequest) -> web.StreamResponse:
     def operation(catalog: CatalogPlan) -> None:
         check = _check(request, catalog, id, "disrupt" if status == "critical" else "keep_alive")
         check_plan.report(catalog, check, status, output)
-        if check.node not in (consul_names.CLUSTER_NODE, request.call.caller.agent):
+        if check.node not in (catalog_names.CLUSTER_NODE, request.call.caller.agent):
             if not request.call.caller.is_local:
                 service_plan.detach(catalog, check)
             elif service_plan.is_on_failed_agent(catalog, check):
@@ -336,9 +336,9 @@ def _apply_fence(catalog: CatalogPlan, check: CheckRecord, fence: Fence) -> None
     record = plan.key(key)
     if check.modify <= fence.unsettled and record is not None and record.mod_revision:  # 0 if the plan writes it
         plan.put(key, record.value)
-        output = plan.key(consul_names.output_key(key))
+        output = plan.key(catalog_names.output_key(key))
         if output is not None and output.mod_revision >= check.modify:  # a newer record would hide it
-            plan.put(consul_names.output_key(key), output.value)
+            plan.put(catalog_names.output_key(key), output.value)
     if check.modify > fence.known and not plan.empty:
         reject("The check has changed since the edge sent this update", OUTDATED_STATUS)
 
@@ -374,10 +374,10 @@ def _is_hosts_cluster_entry(request: ConsulRequest, entry: ServiceEntry) -> bool
 
     A load balancer must not drop a service because its client has not yet registered it at the agent.
     """
-    if entry.record is None or entry.node.name != consul_names.CLUSTER_NODE:
+    if entry.record is None or entry.node.name != catalog_names.CLUSTER_NODE:
         return False
     node = scope_for(request).of_host().find_service(BatchPlan(request.call.store), entry.id)
-    return node == consul_names.CLUSTER_NODE
+    return node == catalog_names.CLUSTER_NODE
 
 
 async def health_by_id(request: ConsulRequest) -> web.Response:
@@ -386,7 +386,7 @@ async def health_by_id(request: ConsulRequest) -> web.Response:
     reader, id = reader_for(request), request.call.parameters["id"]
     record = reader.find(request.call.caller.agent, id)
     entry = None if record is None else reader.entry(record)
-    if entry is None and (record := reader.find(consul_names.CLUSTER_NODE, id)) and (earlier := reader.entry(record)):
+    if entry is None and (record := reader.find(catalog_names.CLUSTER_NODE, id)) and (earlier := reader.entry(record)):
         entry = earlier if _is_hosts_cluster_entry(request, earlier) else None
     if entry is None:
         if _wants_text(request):

@@ -1,7 +1,7 @@
 """Handlers for ``/v1/catalog``: list nodes and services, and register external ones.
 
 The catalog has three kinds of node: agents, external nodes registered here, and the virtual node
-:data:`consul_names.CLUSTER_NODE`. That node holds the native services, and those stored with cluster-wide IDs.
+:data:`catalog_names.CLUSTER_NODE`. That node holds the native services, and those stored with cluster-wide IDs.
 
 Reads also list mirrored instances with their nodes, and with ``?dc=`` those of another site.
 
@@ -18,8 +18,36 @@ from typing import Any
 import msgspec
 from aiohttp import web
 
-from discovery.api.consul import nearness
-from discovery.api.consul.catalog_access import (
+from discovery.api.http import read_budget
+from discovery.api.request import suspects
+from discovery.api.request.pagination import SCAN_STEP, in_slices
+from discovery.base.model import Instance, InstanceRecord, Port
+from discovery.base.reserved_keys import catalog_names, core_keys
+from discovery.base.reserved_keys.catalog_names import labels
+from discovery.base.reserved_keys.catalog_records import ServiceRecord
+from discovery.base.traffic import selection
+from discovery.cluster.catalog import check_plan, node_plan, parsing, service_plan
+from discovery.cluster.catalog.cache import ListedInstance, ShortResponse
+from discovery.cluster.catalog.fields import (
+    CATALOG_DEREGISTRATION_BODY,
+    CATALOG_REGISTRATION_BODY,
+    list_field,
+    reject,
+    string_field,
+)
+from discovery.cluster.catalog.index import ALL_NODES, ALL_SERVICES, node_topics
+from discovery.cluster.catalog.planner import CatalogPlan
+from discovery.cluster.catalog.reader import (
+    SERVER_PORT,
+    SERVER_SERVICE,
+    CatalogReader,
+    ServiceEntry,
+    stored_label,
+)
+from discovery.cluster.registry import topics
+from discovery.cluster.registry.topics import Topic
+from discovery.integrations.consul.api import nearness
+from discovery.integrations.consul.api.catalog_access import (
     list_topics,
     nodes_for,
     reader_for,
@@ -29,40 +57,18 @@ from discovery.api.consul.catalog_access import (
     service_topics,
     writer_for,
 )
-from discovery.api.consul.catalog_lists import CatalogLists, Format, cache_response, cached_response, listed
-from discovery.api.consul.catalog_scans import ScanQuery, node_entries, scan_json
-from discovery.api.consul.protocol.filter import Fields, parse
-from discovery.api.consul.protocol.filter_fields import CATALOG, NODE, SERVICE
-from discovery.api.consul.protocol.formats import catalog_json, node_json, service_json
-from discovery.api.consul.protocol.request import ConsulRequest, filter_items, local_address
-from discovery.api.http import read_budget
-from discovery.api.request import suspects
-from discovery.api.request.pagination import SCAN_STEP, in_slices
-from discovery.consul import check_plan, node_plan, parsing, service_plan
-from discovery.consul.cache import ListedInstance, ShortResponse
-from discovery.consul.fields import (
-    CATALOG_DEREGISTRATION_BODY,
-    CATALOG_REGISTRATION_BODY,
-    list_field,
-    reject,
-    string_field,
+from discovery.integrations.consul.api.catalog_lists import (
+    CatalogLists,
+    Format,
+    cache_response,
+    cached_response,
+    listed,
 )
-from discovery.consul.index import ALL_NODES, ALL_SERVICES, node_topics
-from discovery.consul.planner import CatalogPlan
-from discovery.consul.reader import (
-    SERVER_PORT,
-    SERVER_SERVICE,
-    CatalogReader,
-    ServiceEntry,
-    stored_label,
-)
-from discovery.model import Instance, InstanceRecord, Port
-from discovery.registry import topics
-from discovery.registry.topics import Topic
-from discovery.reserved_keys import consul_names, core_keys
-from discovery.reserved_keys.consul_names import labels
-from discovery.reserved_keys.consul_records import ServiceRecord
-from discovery.traffic import selection
+from discovery.integrations.consul.api.catalog_scans import ScanQuery, node_entries, scan_json
+from discovery.integrations.consul.protocol.filter import Fields, parse
+from discovery.integrations.consul.protocol.filter_fields import CATALOG, NODE, SERVICE
+from discovery.integrations.consul.protocol.formats import catalog_json, node_json, service_json
+from discovery.integrations.consul.protocol.request import ConsulRequest, filter_items, local_address
 
 
 def server_entries(reader: CatalogReader) -> list[ServiceEntry]:
@@ -71,7 +77,7 @@ def server_entries(reader: CatalogReader) -> list[ServiceEntry]:
     ports = (Port(None, SERVER_PORT),)
     for node in reader.servers():
         spec = Instance(
-            consul_names.NAMESPACE, SERVER_SERVICE, SERVER_SERVICE, (node.address,), ports, inherits_address=True
+            catalog_names.NAMESPACE, SERVER_SERVICE, SERVER_SERVICE, (node.address,), ports, inherits_address=True
         )
         record = ServiceRecord(node.name, SERVER_SERVICE, SERVER_SERVICE, SERVER_SERVICE, local=True)
         entries.append(ServiceEntry(node, InstanceRecord(spec, 0, 1, 1, 1), record))
@@ -335,7 +341,7 @@ async def deregister(request: ConsulRequest) -> web.Response:
     request.require_own_datacenter(string_field(fields, "Datacenter"))
     if not node:
         reject("Must provide node")
-    if node == consul_names.CLUSTER_NODE and not (service or check):
+    if node == catalog_names.CLUSTER_NODE and not (service or check):
         reject(f"Cannot deregister node {node}, because it represents the whole cluster: deregister its services")
 
     def operation(catalog: CatalogPlan) -> None:

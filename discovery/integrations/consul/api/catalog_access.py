@@ -7,21 +7,21 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery.access import acl
-from discovery.api.consul.protocol.request import ConsulRequest, local_address
 from discovery.api.request.pagination import in_slices
-from discovery.consul.fields import reject
-from discovery.consul.index import ABSENT_SERVICE, CatalogIndex, service_topic
-from discovery.consul.ownership import IdKind
-from discovery.consul.reader import CatalogNodes, CatalogReader
-from discovery.consul.scope import AgentScope
-from discovery.consul.writer import CatalogWriter
-from discovery.model import Instance
-from discovery.registry import topics
-from discovery.registry.topics import Topic
-from discovery.reserved_keys import consul_names, mirrored
-from discovery.reserved_keys.agents import FILE_CLIENT
-from discovery.reserved_keys.consul_records import find_node
+from discovery.base.access import acl
+from discovery.base.model import Instance
+from discovery.base.reserved_keys import catalog_names, mirrored
+from discovery.base.reserved_keys.agents import FILE_CLIENT
+from discovery.base.reserved_keys.catalog_records import find_node
+from discovery.cluster.catalog.fields import reject
+from discovery.cluster.catalog.index import ABSENT_SERVICE, CatalogIndex, service_topic
+from discovery.cluster.catalog.ownership import IdKind
+from discovery.cluster.catalog.reader import CatalogNodes, CatalogReader
+from discovery.cluster.catalog.scope import AgentScope
+from discovery.cluster.catalog.writer import CatalogWriter
+from discovery.cluster.registry import topics
+from discovery.cluster.registry.topics import Topic
+from discovery.integrations.consul.protocol.request import ConsulRequest, local_address
 
 _REFUSAL_SCAN_MAX: Final = 10_000  # the scan cannot pause; an ID that it misses is treated as unknown
 
@@ -75,7 +75,7 @@ def scope_for(request: ConsulRequest) -> AgentScope:
 
 def service_topics(request: ConsulRequest, name: str) -> tuple[Topic, ...]:
     """Return the topics that affect a query for one service. One that the client may not read seems to be absent."""
-    labels = [label for label in consul_names.labels(name) if request.call.can_read(request.namespace, label)]
+    labels = [label for label in catalog_names.labels(name) if request.call.can_read(request.namespace, label)]
     if request.site:
         return tuple(topics.service(request.namespace, label) for label in labels) or (topics.NOTHING,)
     return tuple(map(service_topic, labels)) or (ABSENT_SERVICE,)
@@ -95,10 +95,10 @@ def mirror_refusal(request: ConsulRequest, node: str, kind: IdKind | None = None
     The result is empty if the node has no such mirrored entry that the client may read.
     """
     call = request.call
-    mirrors = CatalogIndex.of(call.registry.waiting).mirrors(consul_names.NAMESPACE)
+    mirrors = CatalogIndex.of(call.registry.waiting).mirrors(catalog_names.NAMESPACE)
     for label, instance in itertools.islice(mirrors.instances(node), _REFUSAL_SCAN_MAX):
-        record = call.store.instance(consul_names.NAMESPACE, label, instance)
-        if record is None or record.spec.mirror is None or not call.can_read(consul_names.NAMESPACE, label):
+        record = call.store.instance(catalog_names.NAMESPACE, label, instance)
+        if record is None or record.spec.mirror is None or not call.can_read(catalog_names.NAMESPACE, label):
             continue
         if kind is None or _has_id(record.spec, kind, id):
             subject = f'Node "{node}"' if kind is None else f'{kind.title()} ID "{id}" on node "{node}"'
@@ -126,7 +126,7 @@ def require_writable_node(request: ConsulRequest, name: str) -> None:
     """Reject a catalog write to the cluster node, or to a member that is not registered as an agent."""
     is_member = request.call.registry.is_member(name)
     node = find_node(request.call.store.key, name) if is_member else None
-    if name == consul_names.CLUSTER_NODE or (is_member and not (node and node.role)):
+    if name == catalog_names.CLUSTER_NODE or (is_member and not (node and node.role)):
         reject(f"Node name {name} is reserved for the cluster: choose another name")
 
 

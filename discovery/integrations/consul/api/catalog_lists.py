@@ -1,4 +1,4 @@
-"""Read the instances of a service, and the tags of all services, through :mod:`discovery.consul.cache`.
+"""Read the instances of a service, and the tags of all services, through :mod:`discovery.cluster.catalog.cache`.
 
 A long read pauses, and the state may change meanwhile. Each instance is read from one revision, which is never older
 than the start of the read. A *label* is a service's name in the registry.
@@ -11,17 +11,17 @@ from typing import Any, Final
 
 import msgspec
 
-from discovery.access import acl
-from discovery.api.consul.protocol.request import ConsulRequest, local_address
 from discovery.api.http import read_budget
 from discovery.api.http.chunked import SINGLE_WRITE_BYTES
 from discovery.api.request import suspects
 from discovery.api.request.pagination import SCAN_STEP
-from discovery.consul.cache import CatalogCache, ListedInstance, Query, ShortResponse, TagLists, cache_key
-from discovery.consul.index import CatalogIndex, service_topic
-from discovery.consul.reader import CatalogReader, ServiceEntry
-from discovery.registry import topics
-from discovery.store import Store
+from discovery.base.access import acl
+from discovery.cluster.catalog.cache import CatalogCache, ListedInstance, Query, ShortResponse, TagLists, cache_key
+from discovery.cluster.catalog.index import CatalogIndex, service_topic
+from discovery.cluster.catalog.reader import CatalogReader, ServiceEntry
+from discovery.cluster.registry import topics
+from discovery.cluster.store import Store
+from discovery.integrations.consul.protocol.request import ConsulRequest, local_address
 
 _RESCANNED_INSTANCES_MAX: Final = 32  # the tags of a larger service are also cached by instance
 _UNCACHED_PARAMETERS: Final = ("index", "wait", "consistent", "leader", "max_stale", "near", "pretty")

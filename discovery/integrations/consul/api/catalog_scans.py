@@ -1,4 +1,4 @@
-"""Select from all instances and nodes through :mod:`discovery.consul.scans`.
+"""Select from all instances and nodes through :mod:`discovery.integrations.consul.scans`.
 
 A long read pauses, and the state may change meanwhile. Each row is read from one revision, which is never older than
 the start of the read. A *label* is a service's name in the registry.
@@ -13,17 +13,17 @@ from typing import Final
 
 import msgspec
 
-from discovery.access.acl import AccessTarget
-from discovery.api.consul.catalog_access import nodes_for
-from discovery.api.consul.protocol.request import ConsulRequest, local_address
 from discovery.api.http import read_budget
 from discovery.api.request.pagination import CHECKPOINT_ITEMS, SCAN_STEP, in_slices
-from discovery.consul.index import CatalogIndex
-from discovery.consul.reader import CatalogNodes, CatalogReader, ServiceEntry
-from discovery.consul.scans import NODE, Row, Scan, ScanKey, Subject, subject_of
-from discovery.reserved_keys.consul_names import CLUSTER_NODE
-from discovery.reserved_keys.consul_records import NodeRecord
-from discovery.store import Store
+from discovery.base.access.acl import AccessTarget
+from discovery.base.reserved_keys.catalog_names import CLUSTER_NODE
+from discovery.base.reserved_keys.catalog_records import NodeRecord
+from discovery.cluster.catalog.index import CatalogIndex
+from discovery.cluster.catalog.reader import CatalogNodes, CatalogReader, ServiceEntry
+from discovery.cluster.store import Store
+from discovery.integrations.consul.api.catalog_access import nodes_for
+from discovery.integrations.consul.protocol.request import ConsulRequest, local_address
+from discovery.integrations.consul.scans import NODE, Row, Scan, ScanKey, Subject, subject_of
 
 _SELECTED: Final = b""  # the JSON of a row if only its subject is needed
 

@@ -13,29 +13,29 @@ from typing import Any, Final
 
 from aiohttp import web
 
-from discovery import limits
-from discovery.api.consul.protocol.request import ConsulRequest
 from discovery.api.request.pagination import in_slices
-from discovery.command import Compare, Delete, Put, Txn, TxnDone
-from discovery.consul.fields import reject
-from discovery.registry import topics
-from discovery.registry.topics import Topic
-from discovery.reserved_keys import consul_names
-from discovery.reserved_keys.consul_records import EventRecord, ServiceRecord, encode
-from discovery.reserved_keys.core_keys import decode
-from discovery.store import Store
-from discovery.syntax.regexp import Regexp, RegexpError
+from discovery.base import limits
+from discovery.base.command import Compare, Delete, Put, Txn, TxnDone
+from discovery.base.reserved_keys import catalog_names
+from discovery.base.reserved_keys.catalog_records import EventRecord, ServiceRecord, encode
+from discovery.base.reserved_keys.core_keys import decode
+from discovery.base.syntax.regexp import Regexp, RegexpError
+from discovery.cluster.catalog.fields import reject
+from discovery.cluster.registry import topics
+from discovery.cluster.registry.topics import Topic
+from discovery.cluster.store import Store
+from discovery.integrations.consul.protocol.request import ConsulRequest
 
 RETAINED_EVENTS: Final = 256
 ATTEMPTS_MAX: Final = 64
-_TOPIC: Final[Topic] = topics.prefix(consul_names.EVENTS)
+_TOPIC: Final[Topic] = topics.prefix(catalog_names.EVENTS)
 _PATTERN_CHARS_MAX: Final = 128
 _compile: Final = lru_cache(RETAINED_EVENTS)(Regexp)
 
 
 def _events(store: Store) -> list[EventRecord]:
     """Return the stored events, oldest first."""
-    events = (decode(record.value, EventRecord) for _, record in store.keys(consul_names.EVENTS))
+    events = (decode(record.value, EventRecord) for _, record in store.keys(catalog_names.EVENTS))
     return sorted((event for event in events if event is not None), key=lambda event: event.number)
 
 
@@ -91,7 +91,7 @@ async def _agents_with_service(request: ConsulRequest, service: str, tag: str) -
         return None
     await request.call.registry.barrier()
     agents = set()
-    async for _, stored in in_slices(request.call.store.keys(consul_names.SERVICES)):
+    async for _, stored in in_slices(request.call.store.keys(catalog_names.SERVICES)):
         record = decode(stored.value, ServiceRecord)
         if record is None or record.node in agents or not _compile(service).matches(record.name):
             continue
@@ -107,8 +107,8 @@ def _position(event: EventRecord) -> str:
 async def _try_store(request: ConsulRequest, event: EventRecord, recipients: set[str] | None) -> bool:
     """Store an event in place of the oldest one. Return false if a concurrent write has replaced that one."""
     store = request.call.store
-    key = consul_names.EVENTS + _position(event)
-    recipients_key = consul_names.EVENT_AGENTS + _position(event)
+    key = catalog_names.EVENTS + _position(event)
+    recipients_key = catalog_names.EVENT_AGENTS + _position(event)
     old = store.key(key)
     unchanged = Compare(key, "revision", "==", 0 if old is None else old.mod_revision)
     writes: list[Put | Delete] = [Put(key, encode(event))]
@@ -144,7 +144,7 @@ def _selects(store: Store, event: EventRecord, agent: str) -> bool:
             return False
     except RegexpError:
         return False
-    recipients = store.key(consul_names.EVENT_AGENTS + _position(event)) if event.service else None
+    recipients = store.key(catalog_names.EVENT_AGENTS + _position(event)) if event.service else None
     if recipients is None or not recipients.value.startswith(str(event.id).encode()):
         return True
     return f"\n{agent}\n".encode() in recipients.value

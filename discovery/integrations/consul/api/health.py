@@ -12,19 +12,25 @@ from typing import Any, Final
 import msgspec
 from aiohttp import web
 
-from discovery.api.consul import nearness
-from discovery.api.consul.catalog import json_array, list_service, node_matches, service_entries, wait_for_index
-from discovery.api.consul.catalog_access import list_topics, nodes_for, reader_for, service_topics
-from discovery.api.consul.catalog_scans import ScanQuery, node_entries, scan_json
-from discovery.api.consul.protocol.filter import parse
-from discovery.api.consul.protocol.filter_fields import CHECK, HEALTH
-from discovery.api.consul.protocol.formats import check_json, node_json, service_json
-from discovery.api.consul.protocol.request import ConsulRequest, filter_items
-from discovery.consul.fields import reject
-from discovery.consul.index import ALL_CHECKS, node_topics
-from discovery.consul.reader import CatalogNodes, CatalogReader, ServiceEntry
-from discovery.reserved_keys.consul_records import STATUSES, CheckRecord, NodeRecord
-from discovery.traffic.selection import Position
+from discovery.base.reserved_keys.catalog_records import STATUSES, CheckRecord, NodeRecord
+from discovery.base.traffic.selection import Position
+from discovery.cluster.catalog.fields import reject
+from discovery.cluster.catalog.index import ALL_CHECKS, node_topics
+from discovery.cluster.catalog.reader import CatalogNodes, CatalogReader, ServiceEntry
+from discovery.integrations.consul.api import nearness
+from discovery.integrations.consul.api.catalog import (
+    json_array,
+    list_service,
+    node_matches,
+    service_entries,
+    wait_for_index,
+)
+from discovery.integrations.consul.api.catalog_access import list_topics, nodes_for, reader_for, service_topics
+from discovery.integrations.consul.api.catalog_scans import ScanQuery, node_entries, scan_json
+from discovery.integrations.consul.protocol.filter import parse
+from discovery.integrations.consul.protocol.filter_fields import CHECK, HEALTH
+from discovery.integrations.consul.protocol.formats import check_json, node_json, service_json
+from discovery.integrations.consul.protocol.request import ConsulRequest, filter_items
 
 ANY: Final = "any"
 

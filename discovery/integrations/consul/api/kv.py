@@ -1,6 +1,6 @@
 """Handlers for ``/v1/kv``: keys with flags, check-and-set and locks.
 
-A *stored* key is the registry's key for a Consul key: escaped, and under :data:`consul_names.KV`. A *tree* is all keys
+A *stored* key is the registry's key for a Consul key: escaped, and under :data:`catalog_names.KV`. A *tree* is all keys
 with a given prefix.
 """
 
@@ -14,26 +14,26 @@ from typing import Any, Final
 
 from aiohttp import web
 
-from discovery import limits
-from discovery.access.acl import AccessTarget
-from discovery.api.consul.protocol import paths
-from discovery.api.consul.protocol.request import ConsulRequest
 from discovery.api.http.problem import TEXT
 from discovery.api.request.context import BYTES
 from discovery.api.request.pagination import in_slices, one_key_per_folder
 from discovery.api.schema import codec
-from discovery.command import Command, Delete, Txn
-from discovery.consul.fields import reject
-from discovery.consul.kv_txn import Op, TxnOutcome, Verb, execute
-from discovery.errors import TooLarge
-from discovery.model import KeyRecord
-from discovery.registry import topics
-from discovery.registry.topics import Topic
-from discovery.registry.write_locks import WriteLocks
-from discovery.reserved_keys import consul_names, core_keys, kv_entry
-from discovery.reserved_keys.kv_entry import KVEntry
-from discovery.store import Store
-from discovery.validation import key_rules
+from discovery.base import limits
+from discovery.base.access.acl import AccessTarget
+from discovery.base.command import Command, Delete, Txn
+from discovery.base.errors import TooLarge
+from discovery.base.model import KeyRecord
+from discovery.base.reserved_keys import catalog_names, core_keys, kv_entry
+from discovery.base.reserved_keys.kv_entry import KVEntry
+from discovery.base.validation import key_rules
+from discovery.cluster.catalog.fields import reject
+from discovery.cluster.registry import topics
+from discovery.cluster.registry.topics import Topic
+from discovery.cluster.registry.write_locks import WriteLocks
+from discovery.cluster.store import Store
+from discovery.integrations.consul.kv_txn import Op, TxnOutcome, Verb, execute
+from discovery.integrations.consul.protocol import paths
+from discovery.integrations.consul.protocol.request import ConsulRequest
 
 KEY_BYTES_MAX: Final = 4_096
 _PATH: Final = paths.PREFIX + "kv/"
@@ -49,13 +49,13 @@ def check_key(key: str) -> str:
     """Validate a key name and return it. Raises :class:`ConsulError`."""
     if not key:
         reject("Missing key name")
-    if _stored_bytes(key) > KEY_BYTES_MAX + len(consul_names.KV):
+    if _stored_bytes(key) > KEY_BYTES_MAX + len(catalog_names.KV):
         reject(f"Key is too long: the limit is {KEY_BYTES_MAX} bytes")
     return key
 
 
 def _stored_bytes(key: str) -> int:
-    return len(consul_names.kv_key(key).encode("utf-8", "surrogatepass"))
+    return len(catalog_names.kv_key(key).encode("utf-8", "surrogatepass"))
 
 
 def check_value(value: bytes) -> bytes:
@@ -89,7 +89,7 @@ def key_json(store: Store, key: str, entry: KVEntry, *, with_value: bool = True)
     """Format a key as Consul does. ``Session`` is included only while that session exists."""
     fields: dict[str, Any] = {"LockIndex": entry.lock_index, "Key": key, "Flags": entry.flags}
     fields["Value"] = entry.value if with_value and entry.value else None
-    if entry.session and store.key(core_keys.key(consul_names.SESSIONS, entry.session)) is not None:
+    if entry.session and store.key(core_keys.key(catalog_names.SESSIONS, entry.session)) is not None:
         fields["Session"] = entry.session
     return {**fields, "CreateIndex": entry.create, "ModifyIndex": entry.modify}
 
@@ -98,7 +98,7 @@ async def get(request: ConsulRequest) -> web.Response:
     """Handle ``GET /v1/kv/{key}`` with ``?raw``, ``?recurse``, or ``?keys`` and ``?separator=``."""
     key = key_in_path(request)
     is_tree = request.present("keys") or request.present("recurse")
-    stored = consul_names.kv_prefixes(_check_prefix(key)) if is_tree else [consul_names.kv_key(check_key(key))]
+    stored = catalog_names.kv_prefixes(_check_prefix(key)) if is_tree else [catalog_names.kv_key(check_key(key))]
 
     def exists() -> bool:
         store = request.call.store
@@ -131,7 +131,7 @@ def _enclosing_folder(request: ConsulRequest, stored: str) -> list[Topic]:
     may read. The index cannot decrease, because whatever selects another folder is a change in that folder.
     """
     call, nearest = request.call, ""
-    end = len(consul_names.KV)
+    end = len(catalog_names.KV)
     while 0 < end < len(stored):
         folder = stored[:end]
         if nearest and not call.store.keys(folder, None, 1):
@@ -149,7 +149,7 @@ async def _keys_response(request: ConsulRequest, records: list[tuple[str, KeyRec
     records = await sort_by_name(records)
     if request.present("raw"):
         return request.respond_bytes(kv_entry.read(records[0][1]).value, BYTES, index=index)
-    items = (key_json(store, consul_names.kv_name(stored), kv_entry.read(record)) for stored, record in records)
+    items = (key_json(store, catalog_names.kv_name(stored), kv_entry.read(record)) for stored, record in records)
     return await request.respond_list(items, index=index)
 
 
@@ -166,7 +166,7 @@ async def sort_by_name(records: list[tuple[str, KeyRecord]]) -> list[tuple[str, 
     """Sort stored keys by their Consul names, yielding to other tasks. Only escapes make the two orders differ."""
     if not any("%" in stored for stored, _ in records):
         return records
-    name_of = {stored: consul_names.kv_name(stored) async for stored, _ in in_slices(records)}
+    name_of = {stored: catalog_names.kv_name(stored) async for stored, _ in in_slices(records)}
     return sorted(records, key=lambda item: name_of[item[0]])
 
 
@@ -190,14 +190,14 @@ async def _list_keys(request: ConsulRequest, prefix: str, watched: list[Topic]) 
     separator, index = request.param("separator") or request.param("seperator"), request.index(*watched)
     keys = [
         stored
-        for stored_prefix in consul_names.kv_prefixes(prefix)
+        for stored_prefix in catalog_names.kv_prefixes(prefix)
         for stored in _collect_keys(request.call.store, stored_prefix, folders=separator == "/")
     ]
     _check_response_size(keys)
     if prefix and not keys:
         return request.respond_bytes(b"", TEXT, *watched, status=404)
     key_names: dict[str, None] = {}
-    async for name in in_slices(map(consul_names.kv_name, keys)):
+    async for name in in_slices(map(catalog_names.kv_name, keys)):
         cut = name.find(separator, len(prefix)) if separator else -1
         key_names[name if cut < 0 else name[: cut + len(separator)]] = None
     return request.respond(sorted(key_names), index=index)
@@ -229,7 +229,7 @@ async def put(request: ConsulRequest) -> web.StreamResponse:
     if verb in ("lock", "unlock") and not session:
         reject(f"Missing session ID in {conditions[0]}")
     if verb == "lock":  # any client may own the session, and ending it may delete the key
-        request.call.require("register", AccessTarget(key=consul_names.KV, prefix=True))
+        request.call.require("register", AccessTarget(key=catalog_names.KV, prefix=True))
     flags, index = request.number("flags") or 0, request.number("cas") or 0
     value = check_value(await request.raw_body(limits.CONSUL_VALUE_BYTES_MAX))
     return request.respond_bool(await _run_single(request, Op(verb, key, value, flags, index, session)))
@@ -268,7 +268,7 @@ async def delete(request: ConsulRequest) -> web.Response:
 
 async def _delete_tree(request: ConsulRequest, prefix: str) -> web.Response:
     """Delete a tree in one command, or in steps if it exceeds the limits of one."""
-    stored_prefixes = consul_names.kv_prefixes(prefix)
+    stored_prefixes = catalog_names.kv_prefixes(prefix)
     deletes: list[Delete] = []
     for stored_prefix in stored_prefixes:
         if key_rules.key(stored_prefix, prefix=True):  # invalid as a prefix, so delete the keys one by one

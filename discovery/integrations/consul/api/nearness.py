@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
-from discovery.api.consul.catalog_access import nodes_for
-from discovery.api.consul.protocol.request import ConsulRequest
-from discovery.reserved_keys.consul_records import NodeRecord
-from discovery.traffic import placement
-from discovery.traffic.selection import TIERS, Position, distance
+from discovery.base.reserved_keys.catalog_records import NodeRecord
+from discovery.base.traffic import placement
+from discovery.base.traffic.selection import TIERS, Position, distance
+from discovery.integrations.consul.api.catalog_access import nodes_for
+from discovery.integrations.consul.protocol.request import ConsulRequest
 
 _CLIENT: Final = ("_agent", "_ip")
 

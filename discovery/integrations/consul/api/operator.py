@@ -11,15 +11,15 @@ from typing import Any, Final
 from aiohttp import web
 from prometheus_client.parser import text_string_to_metric_families
 
-from discovery.api.consul.protocol.request import ConsulRequest, Handler
-from discovery.api.consul.status import VERSION
 from discovery.api.handlers.operator import METRICS_TYPE
 from discovery.api.http import read_budget
-from discovery.consul import agent_membership
-from discovery.consul.fields import reject
-from discovery.errors import NotFound
-from discovery.raft.protocol.types import MemberStatus, RaftStatus
-from discovery.reserved_keys.consul_names import node_id
+from discovery.base.errors import NotFound
+from discovery.base.reserved_keys.catalog_names import node_id
+from discovery.cluster.catalog import agent_membership
+from discovery.cluster.catalog.fields import reject
+from discovery.cluster.raft.protocol.types import MemberStatus, RaftStatus
+from discovery.integrations.consul.api.status import VERSION
+from discovery.integrations.consul.protocol.request import ConsulRequest, Handler
 
 LAST_CONTACT_MS_MAX: Final = 2_000
 TRAILING_ENTRIES_MAX: Final = 250

@@ -17,18 +17,20 @@ from typing import Any, Final
 from aiohttp import web
 from msgspec.structs import replace
 
-from discovery import limits
-from discovery.access.acl import AccessTarget
-from discovery.api.consul import nearness
-from discovery.api.consul.catalog import server_entries
-from discovery.api.consul.catalog_access import reader_for, service_topics
-from discovery.api.consul.health import health_json
-from discovery.api.consul.protocol.request import ConsulRequest
 from discovery.api.request import suspects
 from discovery.api.request.pagination import in_slices
-from discovery.command import Delete
-from discovery.consul import parsing
-from discovery.consul.fields import (
+from discovery.base import limits
+from discovery.base.access.acl import AccessTarget
+from discovery.base.command import Delete
+from discovery.base.reserved_keys import catalog_names, core_keys
+from discovery.base.reserved_keys.catalog_records import LockRecord, QueryRecord, encode, state_of
+from discovery.base.reserved_keys.core_keys import decode
+from discovery.base.reserved_keys.prepared_queries import TemplateError, failover_names, failover_sites, render_template
+from discovery.base.syntax.regexp import Regexp, RegexpError
+from discovery.base.traffic import health, selection
+from discovery.base.traffic.selection import Position
+from discovery.cluster.catalog import parsing
+from discovery.cluster.catalog.fields import (
     QUERY_BODY,
     bool_field,
     check_name,
@@ -42,21 +44,19 @@ from discovery.consul.fields import (
     string_list,
     string_map,
 )
-from discovery.consul.plan import BatchPlan, commit_keys
-from discovery.consul.reader import SERVER_SERVICE, CatalogReader, ServiceEntry
-from discovery.registry import topics
-from discovery.registry.topics import Topic
-from discovery.reserved_keys import consul_names, core_keys
-from discovery.reserved_keys.consul_records import LockRecord, QueryRecord, encode, state_of
-from discovery.reserved_keys.core_keys import decode
-from discovery.reserved_keys.prepared_queries import TemplateError, failover_names, failover_sites, render_template
-from discovery.store import Store
-from discovery.syntax.regexp import Regexp, RegexpError
-from discovery.traffic import health, selection
-from discovery.traffic.selection import Position
+from discovery.cluster.catalog.plan import BatchPlan, commit_keys
+from discovery.cluster.catalog.reader import SERVER_SERVICE, CatalogReader, ServiceEntry
+from discovery.cluster.registry import topics
+from discovery.cluster.registry.topics import Topic
+from discovery.cluster.store import Store
+from discovery.integrations.consul.api import nearness
+from discovery.integrations.consul.api.catalog import server_entries
+from discovery.integrations.consul.api.catalog_access import reader_for, service_topics
+from discovery.integrations.consul.api.health import health_json
+from discovery.integrations.consul.protocol.request import ConsulRequest
 
 ATTEMPTS_MAX: Final = 16
-_TOPIC: Final[Topic] = topics.prefix(consul_names.QUERIES)
+_TOPIC: Final[Topic] = topics.prefix(catalog_names.QUERIES)
 _UNSUPPORTED_SERVICE_FIELDS: Final = ("Connect", "Peer", "SamenessGroup")
 _TEMPLATE_TYPE: Final = "name_prefix_match"
 _QUERY_BYTES_MAX: Final = 256 * 1024
@@ -65,16 +65,16 @@ _INT32_MAX: Final = 2**31 - 1
 
 
 def _key(id: str) -> str:
-    return core_keys.key(consul_names.QUERIES, id)
+    return core_keys.key(catalog_names.QUERIES, id)
 
 
 def _has_ended(store: Store, query: QueryRecord) -> bool:
     """Return whether the query's session has ended. The leader deletes such a query together with its locks."""
-    return bool(query.session) and store.key(core_keys.key(consul_names.SESSIONS, query.session)) is None
+    return bool(query.session) and store.key(core_keys.key(catalog_names.SESSIONS, query.session)) is None
 
 
 def _queries(store: Store) -> list[QueryRecord]:
-    queries = (decode(record.value, QueryRecord) for _, record in store.keys(consul_names.QUERIES))
+    queries = (decode(record.value, QueryRecord) for _, record in store.keys(catalog_names.QUERIES))
     return [query for query in queries if query is not None and not _has_ended(store, query)]
 
 
@@ -221,12 +221,12 @@ async def update(request: ConsulRequest) -> web.StreamResponse:
 async def _put(request: ConsulRequest, query: QueryRecord, *, must_exist: bool = False) -> None:
     """Store a query unless another one has its name.
 
-    Every write changes the key :data:`consul_names.QUERY_GUARD` and is conditional on it, so no two queries get one
+    Every write changes the key :data:`catalog_names.QUERY_GUARD` and is conditional on it, so no two queries get one
     name.
     """
     registry = request.call.registry
     if query.session:
-        request.call.require("read", AccessTarget(key=consul_names.KV, prefix=True))
+        request.call.require("read", AccessTarget(key=catalog_names.KV, prefix=True))
     await registry.barrier()
     for _ in range(ATTEMPTS_MAX):
         store, plan = registry.store, BatchPlan(registry.store)
@@ -240,9 +240,9 @@ async def _put(request: ConsulRequest, query: QueryRecord, *, must_exist: bool =
             reject(f"The limit of {limits.CONSUL_QUERIES_MAX} prepared queries is reached: delete some", 500)
         if query.session:
             _bind_to_session(plan, query)
-        plan.key(consul_names.QUERY_GUARD)
+        plan.key(catalog_names.QUERY_GUARD)
         plan.put(_key(query.id), encode(query))
-        plan.put(consul_names.QUERY_GUARD, str(uuid.uuid4()).encode())
+        plan.put(catalog_names.QUERY_GUARD, str(uuid.uuid4()).encode())
         if await commit_keys(plan, partial(registry.write, actor=request.call.actor)):
             return
     reject("Cannot store the query because of too many concurrent writes; try again", 500)
@@ -261,10 +261,10 @@ def _check_unique_name(query: QueryRecord, queries: list[QueryRecord]) -> None:
 
 def _bind_to_session(plan: BatchPlan, query: QueryRecord) -> None:
     """Add the marker through which the end of the session deletes the query, as it does a locked key."""
-    if plan.key(core_keys.key(consul_names.SESSIONS, query.session)) is None:
+    if plan.key(core_keys.key(catalog_names.SESSIONS, query.session)) is None:
         reject(f'invalid session "{query.session}"', 500)
     key = _key(query.id)
-    plan.put(consul_names.lock_key(query.session, key), encode(LockRecord(key, query.session, "delete", 0)))
+    plan.put(catalog_names.lock_key(query.session, key), encode(LockRecord(key, query.session, "delete", 0)))
 
 
 async def delete(request: ConsulRequest) -> web.StreamResponse:
@@ -273,13 +273,13 @@ async def delete(request: ConsulRequest) -> web.StreamResponse:
     query = _by_id(request.call.store, id)
     await request.call.write_and_wait(Delete(_key(id)))
     if query is not None and query.session:
-        await request.call.write_and_wait(Delete(consul_names.lock_key(query.session, _key(id))))
+        await request.call.write_and_wait(Delete(catalog_names.lock_key(query.session, _key(id))))
     return request.respond_empty()
 
 
 def _shown(request: ConsulRequest, query: QueryRecord) -> dict[str, Any]:
     """Format a query. Its session is hidden from a client that may not list sessions."""
-    if not request.call.access.allows("read", AccessTarget(key=consul_names.KV, prefix=True)):
+    if not request.call.access.allows("read", AccessTarget(key=catalog_names.KV, prefix=True)):
         query = replace(query, session="")
     return query_json(request.call.store, query)
 
@@ -311,7 +311,7 @@ async def execute(request: ConsulRequest) -> web.Response:
     if query is None or not (
         query.service == SERVER_SERVICE
         or request.call.can_read(
-            consul_names.NAMESPACE, _label(request.call.store, consul_names.NAMESPACE, query.service)
+            catalog_names.NAMESPACE, _label(request.call.store, catalog_names.NAMESPACE, query.service)
         )
     ):
         reject("Query not found", 404)
@@ -347,13 +347,13 @@ def _consistency(request: ConsulRequest) -> str:
 
 def _publishes_not_ready(store: Store, namespace: str, label: str) -> bool:
     """Return the setting ``publish_not_ready``, which does not apply to other sites."""
-    settings = store.service(namespace, label) if namespace == consul_names.NAMESPACE else None
+    settings = store.service(namespace, label) if namespace == catalog_names.NAMESPACE else None
     return settings is not None and settings.spec.publish_not_ready
 
 
 def _label(store: Store, namespace: str, name: str) -> str:
     """Return the service that a name refers to in DNS. If both APIs have registered it, that depends on its health."""
-    own, *native = consul_names.labels(name)
+    own, *native = catalog_names.labels(name)
     if not native or not store.counts(namespace, native[0])[0]:
         return own
     lenient = _publishes_not_ready(store, namespace, own)

@@ -14,31 +14,31 @@ from typing import Any, Final
 import msgspec
 from aiohttp import web
 
-from discovery import limits
-from discovery.api.consul.catalog_access import reader_for, scope_for
-from discovery.api.consul.kv import wait_consistent
-from discovery.api.consul.protocol.request import ConsulRequest
-from discovery.consul import agent_membership, parsing
-from discovery.consul.fields import SESSION_BODY, check_name, duration_ms, fold, reject, string_field
-from discovery.consul.kv_txn import ATTEMPTS_MAX
-from discovery.consul.plan import BatchPlan, commit_keys
-from discovery.consul.reader import CatalogReader
-from discovery.consul.sessions import SessionInvalidator
-from discovery.errors import DiskFull, NotFound, Overloaded
-from discovery.lease.ids import new_lease_id
-from discovery.model import KeyRecord
-from discovery.registry import topics
-from discovery.registry.topics import Topic
-from discovery.reserved_keys import consul_names, core_keys
-from discovery.reserved_keys.agents import LIVENESS_CHECK
-from discovery.reserved_keys.consul_records import LOCK_DELAY_MS_MAX, SessionRecord, encode, session_at
-from discovery.store import Store
+from discovery.base import limits
+from discovery.base.errors import DiskFull, NotFound, Overloaded
+from discovery.base.model import KeyRecord
+from discovery.base.reserved_keys import catalog_names, core_keys
+from discovery.base.reserved_keys.agents import LIVENESS_CHECK
+from discovery.base.reserved_keys.catalog_records import LOCK_DELAY_MS_MAX, SessionRecord, encode, session_at
+from discovery.cluster.catalog import agent_membership, parsing
+from discovery.cluster.catalog.fields import SESSION_BODY, check_name, duration_ms, fold, reject, string_field
+from discovery.cluster.catalog.plan import BatchPlan, commit_keys
+from discovery.cluster.catalog.reader import CatalogReader
+from discovery.cluster.catalog.sessions import SessionInvalidator
+from discovery.cluster.lease.ids import new_lease_id
+from discovery.cluster.registry import topics
+from discovery.cluster.registry.topics import Topic
+from discovery.cluster.store import Store
+from discovery.integrations.consul.api.catalog_access import reader_for, scope_for
+from discovery.integrations.consul.api.kv import wait_consistent
+from discovery.integrations.consul.kv_txn import ATTEMPTS_MAX
+from discovery.integrations.consul.protocol.request import ConsulRequest
 
 LOCK_DELAY_MS_DEFAULT: Final = 15_000
 TTL_MS_MAX: Final = limits.LEASE_TTL_MS_MAX
 TTL_MULTIPLIER: Final = 2  # as in Consul; Patroni relies on it and requests half the time it needs
 _SECONDS_BELOW: Final = 1_000  # a numeric LockDelay below this is in seconds, otherwise in nanoseconds
-_TOPIC: Final[Topic] = topics.prefix(consul_names.SESSIONS)
+_TOPIC: Final[Topic] = topics.prefix(catalog_names.SESSIONS)
 
 
 def _session_json(session: SessionRecord) -> dict[str, Any]:
@@ -90,7 +90,7 @@ async def _put(request: ConsulRequest, plan: BatchPlan, id: str, value: bytes, l
     lease = new_lease_id() if lifetime_ms else 0
     if lease:
         plan.grant(lease, lifetime_ms)
-    plan.put(core_keys.key(consul_names.SESSIONS, id), value, lease)
+    plan.put(core_keys.key(catalog_names.SESSIONS, id), value, lease)
     registry = request.call.registry
     return await commit_keys(plan, partial(registry.write, actor=request.call.actor))
 
@@ -183,7 +183,7 @@ def _node_keys(request: ConsulRequest, reader: CatalogReader, session: SessionRe
             yield agent_membership.check_key(agent.name)
         elif node.left:
             reject(f"Missing check '{LIVENESS_CHECK}' registration", 500)
-    cluster_nodes = {consul_names.CLUSTER_NODE, *(server.name for server in reader.servers())}
+    cluster_nodes = {catalog_names.CLUSTER_NODE, *(server.name for server in reader.servers())}
     if agent is None and not node.left and node.name not in cluster_nodes:
         yield core_keys.key(core_keys.NODES, node.name)
 
@@ -194,7 +194,7 @@ def _node_keys(request: ConsulRequest, reader: CatalogReader, session: SessionRe
 async def renew(request: ConsulRequest) -> web.Response:
     """Handle ``PUT /v1/session/renew/{id}``: restart the TTL and return the session in a one-element list."""
     id = request.call.parameters["id"]
-    key = core_keys.key(consul_names.SESSIONS, id)
+    key = core_keys.key(catalog_names.SESSIONS, id)
     for attempt in range(ATTEMPTS_MAX):
         record = request.call.store.key(key)
         session = session_at(key, record)
@@ -213,7 +213,7 @@ async def _renew_lease(request: ConsulRequest, session: SessionRecord, record: K
     """Renew the lease, and replace one that is too short for its session. Return false if the record is stale."""
     lifetime_ms = TTL_MULTIPLIER * duration_ms("TTL", session.ttl or "0")
     plan = BatchPlan(request.call.store)
-    plan.key(core_keys.key(consul_names.SESSIONS, session.id))
+    plan.key(core_keys.key(catalog_names.SESSIONS, session.id))
     try:
         lease = await request.call.registry.renew_lease(record.lease)
     except NotFound:
@@ -234,7 +234,7 @@ async def destroy(request: ConsulRequest) -> web.Response:
 
 async def info(request: ConsulRequest) -> web.Response:
     """Handle ``GET /v1/session/info/{id}``: a list with the session, or an empty list."""
-    key = core_keys.key(consul_names.SESSIONS, request.call.parameters["id"])
+    key = core_keys.key(catalog_names.SESSIONS, request.call.parameters["id"])
     watched = topics.key(key)
     await wait_consistent(request, watched)
     session = session_at(key, request.call.store.key(key))
@@ -242,7 +242,7 @@ async def info(request: ConsulRequest) -> web.Response:
 
 
 def _all_sessions(store: Store) -> Iterator[SessionRecord]:
-    sessions = (session_at(key, record) for key, record in store.keys(consul_names.SESSIONS))
+    sessions = (session_at(key, record) for key, record in store.keys(catalog_names.SESSIONS))
     return (session for session in sessions if session is not None)
 
 

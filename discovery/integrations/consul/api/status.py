@@ -11,19 +11,19 @@ from typing import Any, Final
 from aiohttp import web
 
 import discovery
-from discovery.access.acl import FULL
-from discovery.api.consul.protocol.filter import parse
-from discovery.api.consul.protocol.filter_fields import MEMBER
-from discovery.api.consul.protocol.request import ConsulRequest
 from discovery.api.request.pagination import in_slices
-from discovery.config.addresses import is_loopback, split_address
-from discovery.consul import agent_membership
-from discovery.consul.fields import reject
-from discovery.raft.protocol.types import MemberStatus
-from discovery.registry import topics
-from discovery.reserved_keys import consul_names
-from discovery.reserved_keys.consul_names import node_id
-from discovery.reserved_keys.consul_records import NodeRecord
+from discovery.base.access.acl import FULL
+from discovery.base.config.addresses import is_loopback, split_address
+from discovery.base.reserved_keys import catalog_names
+from discovery.base.reserved_keys.catalog_names import node_id
+from discovery.base.reserved_keys.catalog_records import NodeRecord
+from discovery.cluster.catalog import agent_membership
+from discovery.cluster.catalog.fields import reject
+from discovery.cluster.raft.protocol.types import MemberStatus
+from discovery.cluster.registry import topics
+from discovery.integrations.consul.protocol.filter import parse
+from discovery.integrations.consul.protocol.filter_fields import MEMBER
+from discovery.integrations.consul.protocol.request import ConsulRequest
 
 VERSION: Final = "1.20.0"
 """The Consul version whose API is implemented. Clients check it before they use newer features."""
@@ -99,7 +99,7 @@ async def members(request: ConsulRequest) -> web.Response:
         wan = ({**item, "Name": f"{name}.{request.datacenter}"} for name, item in servers.items())
         return request.respond_json(list(filter(predicate, wan)))
     agents = (
-        agent_membership.all_agents(call.store) if call.access.allows_any_in("read", consul_names.NAMESPACE) else ()
+        agent_membership.all_agents(call.store) if call.access.allows_any_in("read", catalog_names.NAMESPACE) else ()
     )
     clients = [
         _client_member(request, agent, alive=agent_membership.is_alive(call.store, agent.name))

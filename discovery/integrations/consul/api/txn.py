@@ -10,18 +10,33 @@ from typing import Any, Final
 import msgspec
 from aiohttp import web
 
-from discovery import limits
-from discovery.access.acl import AccessTarget
-from discovery.api.consul.kv import check_key, check_value, execute_txn, key_json, sort_by_name
-from discovery.api.consul.protocol.request import ConsulRequest, decode_folded
-from discovery.api.consul.txn_batch import CATALOG_VERBS, KINDS, CatalogOp, Kind, execute_batch, needs_batch
 from discovery.api.http import read_budget
 from discovery.api.request.pagination import in_slices
-from discovery.consul import parsing
-from discovery.consul.fields import TXN_BODY, check_name, integer_field, object_field, reject, string_field, string_map
-from discovery.consul.kv_txn import READ_VERBS, VERBS, Op, OpError, OpResult, TxnPlan
-from discovery.reserved_keys import consul_names, kv_entry
-from discovery.reserved_keys.kv_entry import KVEntry
+from discovery.base import limits
+from discovery.base.access.acl import AccessTarget
+from discovery.base.reserved_keys import catalog_names, kv_entry
+from discovery.base.reserved_keys.kv_entry import KVEntry
+from discovery.cluster.catalog import parsing
+from discovery.cluster.catalog.fields import (
+    TXN_BODY,
+    check_name,
+    integer_field,
+    object_field,
+    reject,
+    string_field,
+    string_map,
+)
+from discovery.integrations.consul.api.kv import check_key, check_value, execute_txn, key_json, sort_by_name
+from discovery.integrations.consul.api.txn_batch import (
+    CATALOG_VERBS,
+    KINDS,
+    CatalogOp,
+    Kind,
+    execute_batch,
+    needs_batch,
+)
+from discovery.integrations.consul.kv_txn import READ_VERBS, VERBS, Op, OpError, OpResult, TxnPlan
+from discovery.integrations.consul.protocol.request import ConsulRequest, decode_folded
 
 _TREE_VERBS: Final = ("get-tree", "delete-tree")
 _UINT64_MAX: Final = 2**64 - 1
@@ -37,7 +52,7 @@ async def transact(request: ConsulRequest) -> web.Response:
     ops = [_parse_op(item, request.datacenter) for item in body]
     key_ops = [op for op in ops if isinstance(op, Op)]
     if key_ops or not ops:
-        request.call.require("register", AccessTarget(key=consul_names.KV, prefix=True))
+        request.call.require("register", AccessTarget(key=catalog_names.KV, prefix=True))
     if needs_batch(ops):
         return await _run_batch(request, ops)
     if all(op.verb in READ_VERBS for op in key_ops):
@@ -61,7 +76,7 @@ async def _read(request: ConsulRequest, ops: Sequence[Op]) -> web.Response:
     meta = request.query_meta(store.revision)
     prefixes = {op.key for op in ops if op.verb == "get-tree"}
     trees = {
-        prefix: [item for stored in consul_names.kv_prefixes(prefix) for item in store.keys(stored)]
+        prefix: [item for stored in catalog_names.kv_prefixes(prefix) for item in store.keys(stored)]
         for prefix in prefixes
     }
     plans = {position: TxnPlan([op], store) for position, op in enumerate(ops) if op.verb != "get-tree"}
@@ -75,7 +90,7 @@ async def _read(request: ConsulRequest, ops: Sequence[Op]) -> web.Response:
             items = singles[position]
         else:
             tree = await sort_by_name(trees[op.key])
-            items = (key_json(store, consul_names.kv_name(stored), kv_entry.read(record)) for stored, record in tree)
+            items = (key_json(store, catalog_names.kv_name(stored), kv_entry.read(record)) for stored, record in tree)
         results += [msgspec.Raw(msgspec.json.encode({"KV": item})) async for item in in_slices(items)]
         await read_budget.checkpoint()
     return _response(request, results, (), **meta)

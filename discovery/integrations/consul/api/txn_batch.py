@@ -14,30 +14,30 @@ from typing import Any, Final, Literal, get_args
 import msgspec
 from msgspec.structs import replace
 
-from discovery import limits
-from discovery.api.consul.catalog_access import (
+from discovery.base import limits
+from discovery.base.command import Register, SetStatus
+from discovery.base.errors import RegistryError, TooLarge
+from discovery.base.model import Instance, InstanceRecord, KeyRecord, Port
+from discovery.base.reserved_keys import catalog_names, core_keys
+from discovery.base.reserved_keys.catalog_records import CheckRecord, NodeRecord, ServiceRecord, instance_of, key_of
+from discovery.base.traffic import holds
+from discovery.cluster.catalog import check_plan, node_plan, service_plan
+from discovery.cluster.catalog.fields import ConsulError, reject
+from discovery.cluster.catalog.ownership import IdKind
+from discovery.cluster.catalog.parsing import ServiceRegistration
+from discovery.cluster.catalog.planner import CatalogPlan
+from discovery.cluster.catalog.reader import ServiceEntry
+from discovery.cluster.catalog.sessions import expired_delays
+from discovery.cluster.store.apply.batch import target
+from discovery.integrations.consul.api.catalog_access import (
     reject_if_mirrored,
     require_removable_node,
     require_writable_node,
     writer_for,
 )
-from discovery.api.consul.protocol.formats import check_json, node_json, service_json
-from discovery.api.consul.protocol.request import ConsulRequest
-from discovery.command import Register, SetStatus
-from discovery.consul import check_plan, node_plan, service_plan
-from discovery.consul.fields import ConsulError, reject
-from discovery.consul.kv_txn import READ_VERBS, Op, OpError, OpResult, TxnPlan, with_revision
-from discovery.consul.ownership import IdKind
-from discovery.consul.parsing import ServiceRegistration
-from discovery.consul.planner import CatalogPlan
-from discovery.consul.reader import ServiceEntry
-from discovery.consul.sessions import expired_delays
-from discovery.errors import RegistryError, TooLarge
-from discovery.model import Instance, InstanceRecord, KeyRecord, Port
-from discovery.reserved_keys import consul_names, core_keys
-from discovery.reserved_keys.consul_records import CheckRecord, NodeRecord, ServiceRecord, instance_of, key_of
-from discovery.store.apply.batch import target
-from discovery.traffic import holds
+from discovery.integrations.consul.kv_txn import READ_VERBS, Op, OpError, OpResult, TxnPlan, with_revision
+from discovery.integrations.consul.protocol.formats import check_json, node_json, service_json
+from discovery.integrations.consul.protocol.request import ConsulRequest
 
 Kind = Literal["Node", "Service", "Check"]
 KINDS: Final[tuple[Kind, ...]] = get_args(Kind)
@@ -77,7 +77,7 @@ class CatalogTxn:
 
     def __init__(self, catalog: CatalogPlan, request: ConsulRequest) -> None:
         self._request = request
-        self._can_read_nodes = request.call.access.allows_any_in("read", consul_names.NAMESPACE)
+        self._can_read_nodes = request.call.access.allows_any_in("read", catalog_names.NAMESPACE)
         self._catalog = catalog
         self._plan = catalog.plan
         self._datacenter = request.datacenter
@@ -119,7 +119,7 @@ class CatalogTxn:
 
     def _service_indexes(self, record: ServiceRecord) -> tuple[int, int]:
         instance = self._plan.instance(record.label, instance_of(record))
-        stored = self._plan.key(core_keys.key(consul_names.SERVICES, record.label, instance_of(record)))
+        stored = self._plan.key(core_keys.key(catalog_names.SERVICES, record.label, instance_of(record)))
         if instance is None or stored is None:
             return 0, 0
         return instance.create_revision, stored.mod_revision and max(stored.mod_revision, instance.mod_revision)
@@ -147,7 +147,7 @@ class CatalogTxn:
         if record is not None and (stored := self._plan.instance(record.label, instance_of(record))):
             # This replaces a planned removal of the instance, which would stay if nothing else about it differs.
             status = holds.own(stored.spec).status
-            self._plan.change(SetStatus(consul_names.NAMESPACE, record.label, instance_of(record), status))
+            self._plan.change(SetStatus(catalog_names.NAMESPACE, record.label, instance_of(record), status))
 
     def _bound(self, check: CheckRecord, service_id: str) -> CheckRecord:
         """Return a node check as a check of the service ``service_id``, if that is given."""
@@ -188,7 +188,7 @@ class CatalogTxn:
             )
         if op.kind == "Check" and (check := self._catalog.check(op.node, op.id)):
             service = self._catalog.service(op.node, check.service_id) if check.service_id else None
-            output = self._plan.key(consul_names.output_key(key_of(check)))
+            output = self._plan.key(catalog_names.output_key(key_of(check)))
             check = check if output is None else replace(check, output=output.value.decode(errors="replace"))
             return self._key_result(op.kind, check_json(check, service.tags if service else ()), key_of(check))
         return None
@@ -201,7 +201,7 @@ class CatalogTxn:
         }
 
     def _service_result(self, record: ServiceRecord) -> Result | None:
-        location = (consul_names.NAMESPACE, record.label, instance_of(record))
+        location = (catalog_names.NAMESPACE, record.label, instance_of(record))
         stored, registration = self._plan.instance(*location[1:]), self._registered.get((record.node, record.id))
         if registration is not None:
             node = self._catalog.node(record.node)

@@ -14,10 +14,10 @@ from urllib.parse import unquote_plus
 from aiohttp import web
 from multidict import MultiMapping, istr
 
-from discovery.api.consul.protocol.request import ConsulRequest
 from discovery.api.http.problem import BadRequest
-from discovery.consul.fields import reject
-from discovery.registry import topics
+from discovery.cluster.catalog.fields import reject
+from discovery.cluster.registry import topics
+from discovery.integrations.consul.protocol.request import ConsulRequest
 
 
 class _Feature(NamedTuple):

@@ -25,9 +25,9 @@ from typing import Any, Final, NoReturn
 
 import msgspec
 
-from discovery import limits
-from discovery.consul.fields import reject
-from discovery.syntax.regexp import Regexp, RegexpError
+from discovery.base import limits
+from discovery.base.syntax.regexp import Regexp, RegexpError
+from discovery.cluster.catalog.fields import reject
 
 Predicate = Callable[[Mapping[str, Any]], bool]
 Fields = Mapping[str, Any]

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from discovery.api.consul.protocol.filter import STRING_LIST, STRING_MAP, ListOf, MapOf
+from discovery.integrations.consul.protocol.filter import STRING_LIST, STRING_MAP, ListOf, MapOf
 
 
 def _strings(names: str) -> dict[str, Any]:

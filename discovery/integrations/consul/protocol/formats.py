@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from discovery.consul import check_definition
-from discovery.consul.reader import CatalogReader, ServiceEntry
-from discovery.model import Instance, Port, is_host_name
-from discovery.reserved_keys.consul_names import node_id
-from discovery.reserved_keys.consul_records import LIVENESS, CheckRecord, NodeRecord
-from discovery.traffic.default_port import consul_port
+from discovery.base.model import Instance, Port, is_host_name
+from discovery.base.reserved_keys.catalog_names import node_id
+from discovery.base.reserved_keys.catalog_records import LIVENESS, CheckRecord, NodeRecord
+from discovery.base.traffic.default_port import consul_port
+from discovery.cluster.catalog import check_definition
+from discovery.cluster.catalog.reader import CatalogReader, ServiceEntry
 
 
 def _family_tags(address: str) -> tuple[str, ...]:

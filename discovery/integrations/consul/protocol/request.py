@@ -2,7 +2,7 @@
 
 This follows Consul's API documentation ("Blocking queries", "Consistency modes") and what its clients send. JSON is
 accepted with any Content-Type. Field names are *folded*: case and underscores are ignored. Query flags may omit their
-value. Booleans and durations follow :mod:`discovery.syntax.inputs`. Authorization happens before these handlers.
+value. Booleans and durations follow :mod:`discovery.base.syntax.inputs`. Authorization happens before these handlers.
 
 A *topic* is a part of the state that a blocking query waits on, such as a service or a key prefix. The *read budget*
 limits the time that reads take per event loop iteration. The *coalescer* lets identical requests share one response.
@@ -21,7 +21,6 @@ from urllib.parse import unquote_plus
 import msgspec
 from aiohttp import hdrs, web
 
-from discovery import limits
 from discovery.api.http import problem, read_budget
 from discovery.api.http.body import read_body
 from discovery.api.http.chunked import SINGLE_WRITE_BYTES
@@ -34,8 +33,14 @@ from discovery.api.request.coalescing import Flight, Key, ResponseReady
 from discovery.api.request.context import JSON, Call
 from discovery.api.request.pagination import in_slices
 from discovery.api.schema.codec import has_too_many_values
-from discovery.consul import parsing
-from discovery.consul.fields import (
+from discovery.base import limits
+from discovery.base.errors import RegistryError, Unavailable
+from discovery.base.naming import sites
+from discovery.base.reserved_keys import catalog_names, sync_keys
+from discovery.base.reserved_keys.catalog_records import Status
+from discovery.base.syntax import inputs
+from discovery.cluster.catalog import parsing
+from discovery.cluster.catalog.fields import (
     CHECK_UPDATE_BODY,
     ConsulError,
     KnownFields,
@@ -44,13 +49,8 @@ from discovery.consul.fields import (
     reject,
     string_field,
 )
-from discovery.errors import RegistryError, Unavailable
-from discovery.naming import sites
-from discovery.registry.topics import Topic
-from discovery.registry.waiters import Waiter, WaiterSet
-from discovery.reserved_keys import consul_names, sync_keys
-from discovery.reserved_keys.consul_records import Status
-from discovery.syntax import inputs
+from discovery.cluster.registry.topics import Topic
+from discovery.cluster.registry.waiters import Waiter, WaiterSet
 
 WAIT_MS_DEFAULT: Final = 300_000
 WAIT_MS_MAX: Final = 600_000
@@ -137,7 +137,7 @@ class ConsulRequest:
     @property
     def namespace(self) -> str:
         """The namespace that has the services of that datacenter."""
-        return consul_names.site_namespace(self.site)
+        return catalog_names.site_namespace(self.site)
 
     @property
     def known_index(self) -> int:

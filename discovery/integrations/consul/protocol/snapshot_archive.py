@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from discovery.errors import CorruptData
+from discovery.base.errors import CorruptData
 
 STATE: Final = "state.bin"
 _META: Final = "meta.json"

@@ -20,22 +20,22 @@ from weakref import WeakKeyDictionary
 import msgspec
 from msgspec.structs import replace
 
-from discovery import limits
-from discovery.api.envoy.endpoints.groups import Chunks, Encoding, digest
-from discovery.api.envoy.endpoints.policy_layout import PolicyLayout
-from discovery.api.envoy.endpoints.priority_layout import PriorityLayout
-from discovery.api.envoy.endpoints.resources import Endpoint, ResourceName, Selector
 from discovery.api.http import read_budget
 from discovery.api.request import suspects
 from discovery.api.request.pagination import in_slices
-from discovery.mappings import add_counts
-from discovery.model import InstanceRecord, Service
-from discovery.naming import sites
-from discovery.registry.sized_cache import SizedCache, changed_instances
-from discovery.store import Store
-from discovery.traffic import selection
-from discovery.traffic.selection import Position
-from discovery.traffic.socket_owners import Owners
+from discovery.base import limits
+from discovery.base.mappings import add_counts
+from discovery.base.model import InstanceRecord, Service
+from discovery.base.naming import sites
+from discovery.base.traffic import selection
+from discovery.base.traffic.selection import Position
+from discovery.base.traffic.socket_owners import Owners
+from discovery.cluster.registry.sized_cache import SizedCache, changed_instances
+from discovery.cluster.store import Store
+from discovery.integrations.envoy.endpoints.groups import Chunks, Encoding, digest
+from discovery.integrations.envoy.endpoints.policy_layout import PolicyLayout
+from discovery.integrations.envoy.endpoints.priority_layout import PriorityLayout
+from discovery.integrations.envoy.endpoints.resources import Endpoint, ResourceName, Selector
 
 CACHED_INSTANCES_MIN: Final = 32  # a smaller service is encoded in less time than a request takes
 _COMPARE_STEP: Final = 10_000  # instances that take about a millisecond to compare

@@ -13,7 +13,7 @@ import math
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from discovery.traffic.selection import Decision, Profile, effective_weights
+from discovery.base.traffic.selection import Decision, Profile, effective_weights
 
 WEIGHT_TOTAL: Final = 10**9  # of a priority whose weights are scaled; it fits a signed 32-bit integer
 _SIGNIFICANT_BITS: Final = 9  # of a scaled weight; a share is then off by at most 0.1 points

@@ -19,15 +19,15 @@ from typing import Any, Final
 
 import msgspec
 
-from discovery.api.envoy.endpoints import groups as envoy_groups
-from discovery.api.envoy.endpoints.groups import Chunks, Encoding, SortedParts, digest
-from discovery.api.envoy.endpoints.plan import Kind, Role, plan
-from discovery.api.envoy.endpoints.resources import Endpoint, Selector, socket_key, split_prefix
 from discovery.api.http import read_budget
 from discovery.api.request.pagination import in_slices
-from discovery.model import InstanceRecord, Policy
-from discovery.traffic import selection
-from discovery.traffic.selection import Position, Profile
+from discovery.base.model import InstanceRecord, Policy
+from discovery.base.traffic import selection
+from discovery.base.traffic.selection import Position, Profile
+from discovery.integrations.envoy.endpoints import groups as envoy_groups
+from discovery.integrations.envoy.endpoints.groups import Chunks, Encoding, SortedParts, digest
+from discovery.integrations.envoy.endpoints.plan import Kind, Role, plan
+from discovery.integrations.envoy.endpoints.resources import Endpoint, Selector, socket_key, split_prefix
 
 INLINE_KINDS_MAX: Final = 500  # a plan for more takes several milliseconds, and is made in a thread
 _KIND_BYTES: Final = 2_500

@@ -7,11 +7,11 @@ from typing import Final
 
 import msgspec
 
-from discovery.api.envoy.endpoints import groups as envoy_groups
-from discovery.api.envoy.endpoints.groups import Chunks, Encoding, Tier
-from discovery.api.envoy.endpoints.resources import Endpoint
 from discovery.api.request.pagination import in_slices
-from discovery.model import InstanceRecord
+from discovery.base.model import InstanceRecord
+from discovery.integrations.envoy.endpoints import groups as envoy_groups
+from discovery.integrations.envoy.endpoints.groups import Chunks, Encoding, Tier
+from discovery.integrations.envoy.endpoints.resources import Endpoint
 
 _LOCALITY_BYTES: Final = 700
 _TIER_BYTES: Final = 1_500

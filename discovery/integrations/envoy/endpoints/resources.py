@@ -14,17 +14,17 @@ from typing import Any, Final
 
 import msgspec
 
-from discovery import model
-from discovery.api.envoy.endpoints.groups import digest
 from discovery.api.schema import codec
-from discovery.model import InstanceRecord, Port, Service, Status
-from discovery.service_settings import changed
-from discovery.traffic.default_port import default_tcp_port
-from discovery.traffic.health import is_published
-from discovery.traffic.hosts import seen_from
-from discovery.traffic.networks import routed_addresses
-from discovery.traffic.reach import Viewpoint
-from discovery.traffic.socket_owners import Owners, Rank, dual_stack_groups
+from discovery.base import model
+from discovery.base.model import InstanceRecord, Port, Service, Status
+from discovery.base.service_settings import changed
+from discovery.base.traffic.default_port import default_tcp_port
+from discovery.base.traffic.health import is_published
+from discovery.base.traffic.hosts import seen_from
+from discovery.base.traffic.networks import routed_addresses
+from discovery.base.traffic.reach import Viewpoint
+from discovery.base.traffic.socket_owners import Owners, Rank, dual_stack_groups
+from discovery.integrations.envoy.endpoints.groups import digest
 
 TYPE: Final = "type.googleapis.com/envoy.config.endpoint.v3.ClusterLoadAssignment"
 _HEALTH_RANKS: Final = {"HEALTHY": 0, "DRAINING": 1, "UNHEALTHY": 2}

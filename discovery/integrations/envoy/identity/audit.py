@@ -14,12 +14,12 @@ import time
 from collections.abc import Iterator
 from typing import Final, Literal, NamedTuple
 
-from discovery import limits
 from discovery.api.schema import views
-from discovery.command import Note, Notes
-from discovery.errors import RegistryError
-from discovery.feed.frames import Sample
-from discovery.registry.served import ServedRegistry
+from discovery.base import limits
+from discovery.base.command import Note, Notes
+from discovery.base.errors import RegistryError
+from discovery.cluster.feed.frames import Sample
+from discovery.cluster.registry.served import ServedRegistry
 
 logger: Final = logging.getLogger("discovery.audit")
 

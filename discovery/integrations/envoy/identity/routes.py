@@ -12,23 +12,23 @@ from urllib.parse import urlsplit
 import msgspec
 from aiohttp import hdrs, web
 
-from discovery import limits
-from discovery.access import mesh
-from discovery.access.acl import Access, AccessTarget, parse_rule
 from discovery.api.auth import Authorizer, logger, request_token
 from discovery.api.caller import AGENT_TOKEN
 from discovery.api.http.request_guard import RateLimiter
-from discovery.api.identity.audit import IdentityAudit
 from discovery.api.join.authority import Authority
 from discovery.api.request.context import UNCACHED_WRITE, Call
 from discovery.api.request.facts import Fact
 from discovery.api.request.router import Endpoint, Route
 from discovery.api.request.token_access import EdgeAccess, TokenAccess
 from discovery.api.schema.types import TEXT, Body, Field
-from discovery.errors import ClientError, Conflict, Forbidden, ServerError, Unauthorized
-from discovery.naming import sites
-from discovery.registry.served import ServedRegistry
-from discovery.reserved_keys.agents import PERMISSION_TARGET
+from discovery.base import limits
+from discovery.base.access import mesh
+from discovery.base.access.acl import Access, AccessTarget, parse_rule
+from discovery.base.errors import ClientError, Conflict, Forbidden, ServerError, Unauthorized
+from discovery.base.naming import sites
+from discovery.base.reserved_keys.agents import PERMISSION_TARGET
+from discovery.cluster.registry.served import ServedRegistry
+from discovery.integrations.envoy.identity.audit import IdentityAudit
 from discovery.security import identity
 
 REQUEST: Final = Body({"csr": Field(TEXT, "A certificate request in PEM. Only its P-256 key is used", required=True)})

@@ -30,10 +30,17 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
-from discovery.access import mesh
-from discovery.api.envoy import documents
-from discovery.api.envoy.documents import EXTENSIONS, NO_BREAKERS, UNLIMITED, Document, extension, socket_address
-from discovery.mesh.plan import PortPlan, Upstream
+from discovery.base.access import mesh
+from discovery.integrations.envoy import documents
+from discovery.integrations.envoy.documents import (
+    EXTENSIONS,
+    NO_BREAKERS,
+    UNLIMITED,
+    Document,
+    extension,
+    socket_address,
+)
+from discovery.integrations.envoy.mesh.plan import PortPlan, Upstream
 
 LOOPBACK: Final = "127.0.0.1"
 COMMAND_HOSTS: Final = (LOOPBACK, "::1")  # where the command may listen; Envoy tries them in this order

@@ -15,10 +15,10 @@ from typing import Any, Final
 
 import msgspec
 
-from discovery.access import mesh
+from discovery.base.access import mesh
+from discovery.base.system import atomic_file
 from discovery.client.service_names import Service
-from discovery.mesh import SidecarError
-from discovery.system import atomic_file
+from discovery.integrations.envoy.mesh import SidecarError
 
 _NAME: Final = "discovery-mesh"
 _STATE_FILE: Final = "sidecar.json"

@@ -9,14 +9,14 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
-from discovery import limits, model
-from discovery.access import mesh
-from discovery.api.envoy.documents import VERSION_MIN, Version
+from discovery.base import limits, model
+from discovery.base.access import mesh
+from discovery.base.naming import sites
+from discovery.base.traffic import default_port
+from discovery.base.validation import name_rules, number_rules
 from discovery.client import service_names
 from discovery.client.service_names import Service
-from discovery.naming import sites
-from discovery.traffic import default_port
-from discovery.validation import name_rules, number_rules
+from discovery.integrations.envoy.documents import VERSION_MIN, Version
 
 AUTOMATIC_PORTS: Final = range(21_000, 22_000)  # below the ports that Linux gives to outgoing connections
 _NAME_CHARS_MAX: Final = limits.PORT_LABEL_CHARS_MAX - len(mesh.PORT_PREFIX)

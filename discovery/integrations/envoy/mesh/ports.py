@@ -7,12 +7,12 @@ import socket
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-from discovery.access import mesh
-from discovery.mesh import SidecarError
-from discovery.mesh.envoy_config import LOOPBACK
-from discovery.mesh.plan import PortPlan
-from discovery.syntax import inputs
-from discovery.system import proc_sockets
+from discovery.base.access import mesh
+from discovery.base.syntax import inputs
+from discovery.base.system import proc_sockets
+from discovery.integrations.envoy.mesh import SidecarError
+from discovery.integrations.envoy.mesh.envoy_config import LOOPBACK
+from discovery.integrations.envoy.mesh.plan import PortPlan
 
 
 class Ports:

@@ -15,12 +15,12 @@ import subprocess
 from collections.abc import Callable
 from typing import Final
 
-from discovery.api.envoy.documents import VERSION_MIN, Version
+from discovery.base.retry.backoff import retry_delay_s
+from discovery.base.system import process
 from discovery.client.protocol import with_query
-from discovery.mesh import SidecarError, envoy_config
-from discovery.mesh.folder import Folder
-from discovery.retry.backoff import retry_delay_s
-from discovery.system import process
+from discovery.integrations.envoy.documents import VERSION_MIN, Version
+from discovery.integrations.envoy.mesh import SidecarError, envoy_config
+from discovery.integrations.envoy.mesh.folder import Folder
 
 ADMIN_TIMEOUT_S: Final = 1.0
 STABLE_S: Final = 10.0  # an Envoy that ran for this long is restarted at once

@@ -19,8 +19,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from discovery.access import mesh
-from discovery.api.envoy.documents import Document
+from discovery.base.access import mesh
+from discovery.base.system import process
 from discovery.client import errors, http
 from discovery.client.cache_state import CacheState
 from discovery.client.login import Login
@@ -28,10 +28,10 @@ from discovery.client.operations import Operations
 from discovery.client.protocol import Operation, Sleep
 from discovery.client.runner import Runner
 from discovery.client.service_names import Service
-from discovery.mesh import SidecarError, envoy_config, folder, ports, proxy, updates
-from discovery.mesh.envoy_config import COMMAND_HOSTS, LOOPBACK
-from discovery.mesh.plan import PortPlan, Upstream
-from discovery.system import process
+from discovery.integrations.envoy.documents import Document
+from discovery.integrations.envoy.mesh import SidecarError, envoy_config, folder, ports, proxy, updates
+from discovery.integrations.envoy.mesh.envoy_config import COMMAND_HOSTS, LOOPBACK
+from discovery.integrations.envoy.mesh.plan import PortPlan, Upstream
 
 REGISTRY_WAIT_S: Final = 5.0  # the longest time for which unreachable servers can delay the start of the command
 ENVOY_WAIT_S: Final = 15.0

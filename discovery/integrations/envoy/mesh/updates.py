@@ -10,21 +10,21 @@ import math
 from collections.abc import Callable, Collection
 from typing import Final, NamedTuple
 
-from discovery.access import mesh
-from discovery.api.envoy.documents import Document
+from discovery.base.access import mesh
+from discovery.base.errors import InvalidInput
+from discovery.base.retry.backoff import retry_delay_s
+from discovery.base.system import atomic_file
 from discovery.client import errors
 from discovery.client.cache_state import CacheState
 from discovery.client.instance import Instance
 from discovery.client.operations import SERVER_TIMEOUT_S
 from discovery.client.protocol import Clock, Operation, Request, Response, Sleep, Unreachable
 from discovery.client.service_names import Service
-from discovery.errors import InvalidInput
-from discovery.mesh import envoy_config
-from discovery.mesh.folder import Folder
-from discovery.mesh.plan import Upstream
-from discovery.retry.backoff import retry_delay_s
+from discovery.integrations.envoy.documents import Document
+from discovery.integrations.envoy.mesh import envoy_config
+from discovery.integrations.envoy.mesh.folder import Folder
+from discovery.integrations.envoy.mesh.plan import Upstream
 from discovery.security import ca, identity
-from discovery.system import atomic_file
 
 CHECK_S: Final = 10.0  # the longest pause between checks. It is short, because timers stop in a suspended host
 RETRY_S_MAX: Final = 3.0

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Any, Final, NamedTuple
 
-from discovery.api.envoy.bootstrap import PROVIDER
-from discovery.api.envoy.documents import HTTP1, HTTP2, NO_BREAKERS, service_options
-from discovery.api.envoy.xds.messages import EncodedResource, encode_resource, pack
-from discovery.api.envoy.xds.protos import Cluster, UpstreamTlsContext, from_json
+from discovery.integrations.envoy.bootstrap import PROVIDER
+from discovery.integrations.envoy.documents import HTTP1, HTTP2, NO_BREAKERS, service_options
+from discovery.integrations.envoy.xds.messages import EncodedResource, encode_resource, pack
+from discovery.integrations.envoy.xds.protos import Cluster, UpstreamTlsContext, from_json
 
 _HTTP1: Final = from_json(Cluster, typed_extension_protocol_options=service_options(HTTP1))
 _HTTP2: Final = from_json(Cluster, typed_extension_protocol_options=service_options(HTTP2))

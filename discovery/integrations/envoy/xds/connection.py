@@ -28,14 +28,14 @@ from h2.events import (
 from h2.exceptions import H2Error, ProtocolError
 from h2.settings import SettingCodes, Settings
 
-from discovery import limits
-from discovery.api.envoy.xds import grpc
-from discovery.api.envoy.xds.grpc import Code, GrpcError
 from discovery.api.http import read_budget
 from discovery.api.http.server import client_of
+from discovery.base import limits
+from discovery.integrations.envoy.xds import grpc
+from discovery.integrations.envoy.xds.grpc import Code, GrpcError
 
 if TYPE_CHECKING:
-    from discovery.api.envoy.xds.server import Server
+    from discovery.integrations.envoy.xds.server import Server
 
 logger: Final = logging.getLogger(__name__)
 

@@ -10,7 +10,7 @@ from enum import IntEnum
 from typing import Final
 from urllib.parse import quote
 
-from discovery import limits
+from discovery.base import limits
 
 PREFIX_BYTES: Final = 5
 CONTENT_TYPE: Final = "application/grpc"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from discovery.naming.zones import ancestors
+from discovery.base.naming.zones import ancestors
 
 Service = tuple[str, str]
 """Namespace and name."""

@@ -14,11 +14,11 @@ import re
 from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
-from discovery.api.envoy.endpoints.resources import split_prefix
-from discovery.api.envoy.xds.host_names import Service, service_of
-from discovery.api.envoy.xds.messages import EncodedResource, encode_resource, pack
-from discovery.api.envoy.xds.protos import HttpConnectionManager, Listener, Router
-from discovery.model import Policy
+from discovery.base.model import Policy
+from discovery.integrations.envoy.endpoints.resources import split_prefix
+from discovery.integrations.envoy.xds.host_names import Service, service_of
+from discovery.integrations.envoy.xds.messages import EncodedResource, encode_resource, pack
+from discovery.integrations.envoy.xds.protos import HttpConnectionManager, Listener, Router
 
 _DEFAULT_NAMESPACE: Final = "default"
 _CACHED_MAX: Final = 4_096  # each new target of a client makes the server send all its listeners again

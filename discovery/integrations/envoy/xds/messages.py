@@ -14,11 +14,11 @@ import msgspec
 from google.protobuf.message import DecodeError
 from google.protobuf.wrappers_pb2 import UInt64Value
 
-from discovery import limits
-from discovery.api.envoy.bootstrap import IDENTITY_KEY, ROUTES_KEY, TOKEN_KEY
-from discovery.api.envoy.endpoints.groups import Chunks, Encoding, digest
-from discovery.api.envoy.xds.grpc import Code, GrpcError
-from discovery.api.envoy.xds.protos import (
+from discovery.base import limits
+from discovery.integrations.envoy.bootstrap import IDENTITY_KEY, ROUTES_KEY, TOKEN_KEY
+from discovery.integrations.envoy.endpoints.groups import Chunks, Encoding, digest
+from discovery.integrations.envoy.xds.grpc import Code, GrpcError
+from discovery.integrations.envoy.xds.protos import (
     ClusterLoadAssignment,
     DiscoveryRequest,
     DiscoveryResponse,

@@ -15,27 +15,27 @@ from typing import Final, Protocol
 import msgspec
 from msgspec.structs import replace
 
-from discovery import limits
-from discovery.agent.view import HostView
-from discovery.api.envoy.endpoints import resources
-from discovery.api.envoy.endpoints.assignment import EncodedAssignment, cache_of
-from discovery.api.envoy.endpoints.resources import ResourceName
-from discovery.api.envoy.xds import messages
-from discovery.api.envoy.xds.clusters import ClusterOptions, encode_cluster
-from discovery.api.envoy.xds.host_names import Service
-from discovery.api.envoy.xds.messages import EncodedResource
-from discovery.api.envoy.xds.routes import Destination, RouteTable, grpc_cluster_name, has_grpc_port
 from discovery.api.http import read_budget
 from discovery.api.request.pagination import in_slices
-from discovery.errors import Overloaded
-from discovery.model import DEFAULTS_SERVICE, OWN_SERVICE, ChangeSet, InstanceRecord
-from discovery.naming import sites
-from discovery.registry.served import ServedRegistry
-from discovery.reserved_keys.sync_keys import stale_site
-from discovery.store import Store
-from discovery.traffic import selection
-from discovery.traffic.reach import Viewpoint
-from discovery.traffic.selection import Position
+from discovery.base import limits
+from discovery.base.errors import Overloaded
+from discovery.base.model import DEFAULTS_SERVICE, OWN_SERVICE, ChangeSet, InstanceRecord
+from discovery.base.naming import sites
+from discovery.base.reserved_keys.sync_keys import stale_site
+from discovery.base.traffic import selection
+from discovery.base.traffic.reach import Viewpoint
+from discovery.base.traffic.selection import Position
+from discovery.cluster.registry.served import ServedRegistry
+from discovery.cluster.store import Store
+from discovery.host.agent.view import HostView
+from discovery.integrations.envoy.endpoints import resources
+from discovery.integrations.envoy.endpoints.assignment import EncodedAssignment, cache_of
+from discovery.integrations.envoy.endpoints.resources import ResourceName
+from discovery.integrations.envoy.xds import messages
+from discovery.integrations.envoy.xds.clusters import ClusterOptions, encode_cluster
+from discovery.integrations.envoy.xds.host_names import Service
+from discovery.integrations.envoy.xds.messages import EncodedResource
+from discovery.integrations.envoy.xds.routes import Destination, RouteTable, grpc_cluster_name, has_grpc_port
 
 SERVICES_PER_TURN: Final = 200  # services invalidated per event loop iteration
 

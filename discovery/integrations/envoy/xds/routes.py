@@ -12,13 +12,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
-from discovery.api.envoy.bootstrap import ROUTES_NAME
-from discovery.api.envoy.documents import RETRIES, extension
-from discovery.api.envoy.endpoints.groups import Chunks, digest
-from discovery.api.envoy.xds.host_names import Service, service_names, service_of
-from discovery.api.envoy.xds.messages import ROUTES, EncodedResource, assemble_resource, serialize
-from discovery.api.envoy.xds.protos import RetryPolicy, RouteConfiguration, VirtualHost, from_json
-from discovery.model import Port
+from discovery.base.model import Port
+from discovery.integrations.envoy.bootstrap import ROUTES_NAME
+from discovery.integrations.envoy.documents import RETRIES, extension
+from discovery.integrations.envoy.endpoints.groups import Chunks, digest
+from discovery.integrations.envoy.xds.host_names import Service, service_names, service_of
+from discovery.integrations.envoy.xds.messages import ROUTES, EncodedResource, assemble_resource, serialize
+from discovery.integrations.envoy.xds.protos import RetryPolicy, RouteConfiguration, VirtualHost, from_json
 
 _GRPC_PORT_NAME: Final = "grpc"
 

@@ -15,24 +15,24 @@ from typing import Final
 
 from h2.exceptions import H2Error
 
-from discovery import limits
-from discovery.access import acl
-from discovery.access.acl import Access, permission_error
-from discovery.agent.view import HostView
 from discovery.api.auth import Authorizer
-from discovery.api.envoy.xds import grpc
-from discovery.api.envoy.xds.connection import Connection, GrpcCall
-from discovery.api.envoy.xds.grpc import Code, GrpcError
-from discovery.api.envoy.xds.messages import CLUSTER, ENDPOINTS, LISTENER, ROUTES
-from discovery.api.envoy.xds.resource_cache import ResourceCache
-from discovery.api.envoy.xds.stream import Stream
 from discovery.api.http import listeners
-from discovery.errors import Forbidden, Overloaded, RegistryError, Unauthorized
-from discovery.mappings import add_counts
-from discovery.registry.agent_directory import AgentDirectory
-from discovery.registry.served import ServedRegistry
-from discovery.system import resources
-from discovery.traffic.selection import Position
+from discovery.base import limits
+from discovery.base.access import acl
+from discovery.base.access.acl import Access, permission_error
+from discovery.base.errors import Forbidden, Overloaded, RegistryError, Unauthorized
+from discovery.base.mappings import add_counts
+from discovery.base.system import resources
+from discovery.base.traffic.selection import Position
+from discovery.cluster.registry.agent_directory import AgentDirectory
+from discovery.cluster.registry.served import ServedRegistry
+from discovery.host.agent.view import HostView
+from discovery.integrations.envoy.xds import grpc
+from discovery.integrations.envoy.xds.connection import Connection, GrpcCall
+from discovery.integrations.envoy.xds.grpc import Code, GrpcError
+from discovery.integrations.envoy.xds.messages import CLUSTER, ENDPOINTS, LISTENER, ROUTES
+from discovery.integrations.envoy.xds.resource_cache import ResourceCache
+from discovery.integrations.envoy.xds.stream import Stream
 
 logger: Final = logging.getLogger(__name__)
 logging.getLogger("hpack").setLevel(logging.INFO)  # at DEBUG it logs several lines per header

@@ -13,14 +13,16 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from discovery import limits
-from discovery.access.acl import Access
 from discovery.api.auth import bearer_token
-from discovery.api.envoy.xds import messages
-from discovery.api.envoy.xds.clusters import ClusterOptions
-from discovery.api.envoy.xds.grpc import Code, GrpcError
-from discovery.api.envoy.xds.messages import CLUSTER, EMPTY_TYPES, ENDPOINTS, LISTENER, ROUTES, Request
-from discovery.api.envoy.xds.subscription import (
+from discovery.api.schema.codec import excerpt
+from discovery.base import limits
+from discovery.base.access.acl import Access
+from discovery.base.traffic.reach import Viewpoint
+from discovery.integrations.envoy.xds import messages
+from discovery.integrations.envoy.xds.clusters import ClusterOptions
+from discovery.integrations.envoy.xds.grpc import Code, GrpcError
+from discovery.integrations.envoy.xds.messages import CLUSTER, EMPTY_TYPES, ENDPOINTS, LISTENER, ROUTES, Request
+from discovery.integrations.envoy.xds.subscription import (
     WILDCARD,
     ClusterSubscription,
     EmptySubscription,
@@ -29,12 +31,10 @@ from discovery.api.envoy.xds.subscription import (
     RouteSubscription,
     Subscription,
 )
-from discovery.api.schema.codec import excerpt
-from discovery.traffic.reach import Viewpoint
 
 if TYPE_CHECKING:
-    from discovery.api.envoy.xds.connection import GrpcCall
-    from discovery.api.envoy.xds.server import Server
+    from discovery.integrations.envoy.xds.connection import GrpcCall
+    from discovery.integrations.envoy.xds.server import Server
 
 logger: Final = logging.getLogger(__name__)
 

@@ -16,23 +16,23 @@ from typing import Final, Protocol
 
 import msgspec
 
-from discovery import limits
-from discovery.access import mesh
-from discovery.access.acl import Access, AccessTarget
-from discovery.api.envoy.bootstrap import ROUTES_NAME
-from discovery.api.envoy.endpoints.assignment import EncodedAssignment
-from discovery.api.envoy.endpoints.groups import digest
-from discovery.api.envoy.endpoints.resources import ResourceName
-from discovery.api.envoy.xds.clusters import ClusterOptions, encode_cluster
-from discovery.api.envoy.xds.host_names import Service, match_alias
-from discovery.api.envoy.xds.listeners import Target, encode_listener, parse_target
-from discovery.api.envoy.xds.messages import ENCODING, EncodedResource
-from discovery.api.envoy.xds.resource_cache import Resource, ResourceCache, service_exists
-from discovery.api.envoy.xds.routes import encode_routes
 from discovery.api.request.pagination import in_slices
 from discovery.api.schema.codec import excerpt
-from discovery.errors import InvalidInput, Overloaded
-from discovery.traffic.reach import Viewpoint
+from discovery.base import limits
+from discovery.base.access import mesh
+from discovery.base.access.acl import Access, AccessTarget
+from discovery.base.errors import InvalidInput, Overloaded
+from discovery.base.traffic.reach import Viewpoint
+from discovery.integrations.envoy.bootstrap import ROUTES_NAME
+from discovery.integrations.envoy.endpoints.assignment import EncodedAssignment
+from discovery.integrations.envoy.endpoints.groups import digest
+from discovery.integrations.envoy.endpoints.resources import ResourceName
+from discovery.integrations.envoy.xds.clusters import ClusterOptions, encode_cluster
+from discovery.integrations.envoy.xds.host_names import Service, match_alias
+from discovery.integrations.envoy.xds.listeners import Target, encode_listener, parse_target
+from discovery.integrations.envoy.xds.messages import ENCODING, EncodedResource
+from discovery.integrations.envoy.xds.resource_cache import Resource, ResourceCache, service_exists
+from discovery.integrations.envoy.xds.routes import encode_routes
 
 logger: Final = logging.getLogger(__name__)
 

@@ -8,12 +8,12 @@ import threading
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
-from discovery.naming import sites
-from discovery.sync.cluster import convert
-from discovery.sync.cluster.follower import Follower
-from discovery.sync.cluster.remote import Identity, Remote, parsing
-from discovery.sync.engine.adapter import Record, Sink
-from discovery.sync.engine.model import Coverage, Key, SourceIdentity, SourceUnavailable, excerpt
+from discovery.base.naming import sites
+from discovery.integrations.syncs.cluster import convert
+from discovery.integrations.syncs.cluster.follower import Follower
+from discovery.integrations.syncs.cluster.remote import Identity, Remote, parsing
+from discovery.integrations.syncs.engine.adapter import Record, Sink
+from discovery.integrations.syncs.engine.model import Coverage, Key, SourceIdentity, SourceUnavailable, excerpt
 
 logger: Final = logging.getLogger(__name__)
 

@@ -11,7 +11,7 @@ from discovery.client.watch_cursor import Batch, WatchCursor
 
 
 class Receiver[T](Protocol):
-    """A copy of a namespace, such as the engine's :class:`discovery.sync.engine.adapter.Sink`."""
+    """A copy of a namespace, such as the engine's :class:`discovery.integrations.syncs.engine.adapter.Sink`."""
 
     def replace(self, entries: Iterable[T]) -> None:
         """Replace all entries."""

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
-from discovery.naming import sites
-from discovery.reserved_keys import consul_names
-from discovery.sync.cluster.changes import instance_path
-from discovery.sync.engine.adapter import Entry, Malformed, Record
-from discovery.sync.engine.model import Body
-from discovery.validation import address_rules
+from discovery.base.naming import sites
+from discovery.base.reserved_keys import catalog_names
+from discovery.base.validation import address_rules
+from discovery.integrations.syncs.cluster.changes import instance_path
+from discovery.integrations.syncs.engine.adapter import Entry, Malformed, Record
+from discovery.integrations.syncs.engine.model import Body
 
 _OPTIONAL: Final = ("ports", "hostname", "tags", "meta", "networks", "warning", "locality")
 """The fields that are copied if they have a value."""
@@ -50,5 +50,5 @@ def _origin(view: Mapping[str, Any]) -> Body:
     if "mirror" in view:
         return {name: value for name, value in view["mirror"].items() if name != "sync"}
     origin = view.get("consul") or {"node": view.get("node", "")}
-    implied = {"node": consul_names.CLUSTER_NODE, "id": view["id"], "name": view["service"]}
+    implied = {"node": catalog_names.CLUSTER_NODE, "id": view["id"], "name": view["service"]}
     return {name: value for name, value in origin.items() if value and value != implied.get(name)}

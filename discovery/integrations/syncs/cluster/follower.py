@@ -15,9 +15,18 @@ from http import HTTPStatus
 from typing import Final
 
 from discovery.client.protocol import LINE_BYTES_MAX
-from discovery.sync.cluster.changes import Changes, Receiver
-from discovery.sync.cluster.remote import HISTORY, TIMEOUT_S, Json, Remote, Server, parsing, rejection, require_history
-from discovery.sync.engine.model import SourceUnavailable
+from discovery.integrations.syncs.cluster.changes import Changes, Receiver
+from discovery.integrations.syncs.cluster.remote import (
+    HISTORY,
+    TIMEOUT_S,
+    Json,
+    Remote,
+    Server,
+    parsing,
+    rejection,
+    require_history,
+)
+from discovery.integrations.syncs.engine.model import SourceUnavailable
 
 logger: Final = logging.getLogger(__name__)
 

@@ -14,17 +14,17 @@ from typing import Any, Final
 
 import msgspec
 
+from discovery.base.credentials import client_tls
+from discovery.base.retry.server_list import ServerList
+from discovery.base.system import threads
+from discovery.base.text import printable
 from discovery.client.http import BodyReader, Client, ContextFactory
 from discovery.client.login import Login
 from discovery.client.problem import format_problem
 from discovery.client.protocol import Response, Unreachable, path, with_query
 from discovery.client.servers import to_list
 from discovery.client.service_state import parse_default_min_healthy
-from discovery.retry.server_list import ServerList
-from discovery.security import client_tls
-from discovery.sync.engine.model import SourceUnavailable
-from discovery.system import threads
-from discovery.text import printable
+from discovery.integrations.syncs.engine.model import SourceUnavailable
 
 TIMEOUT_S: Final = 2.0  # longer than an election
 PAGE_SIZE: Final = 1000

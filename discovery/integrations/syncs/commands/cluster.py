@@ -9,16 +9,16 @@ from urllib.parse import urlsplit
 
 import click
 
+from discovery.base.naming import sites
+from discovery.base.syntax import inputs
+from discovery.base.validation import name_rules
 from discovery.cli.common.command import Command, as_usage_error
-from discovery.cli.sync import common as shared
 from discovery.client.servers import InvalidServer, server_url
-from discovery.naming import sites
-from discovery.sync.engine.model import SourceUnavailable
-from discovery.syntax import inputs
-from discovery.validation import name_rules
+from discovery.integrations.syncs.commands import common as shared
+from discovery.integrations.syncs.engine.model import SourceUnavailable
 
 if TYPE_CHECKING:
-    from discovery.sync.cluster.remote import Identity, Remote
+    from discovery.integrations.syncs.cluster.remote import Identity, Remote
 
 logger: Final = logging.getLogger(__name__)
 
@@ -78,8 +78,8 @@ def cluster(
     namespaces: Sequence[str], site: str | None, source: shared.SourceOptions, common: shared.SyncOptions
 ) -> None:
     """Mirror namespaces of another discovery cluster."""
-    from discovery.sync.cluster.adapter import ClusterAdapter, SourceCheck, conflict
-    from discovery.sync.cluster.remote import Remote
+    from discovery.integrations.syncs.cluster.adapter import ClusterAdapter, SourceCheck, conflict
+    from discovery.integrations.syncs.cluster.remote import Remote
 
     remote = Remote(_source_urls(source), "", source.token_file, source.tls_context, is_source=True)
     local = common.remote()
@@ -123,7 +123,7 @@ def _local_identity(local: Remote) -> Identity | None:
 
 def _source_identity(remote: Remote, namespace: str) -> Identity:
     """Return the identity of the source, and reject servers of several sites. Raises SourceUnavailable."""
-    from discovery.sync.cluster.adapter import disagreement
+    from discovery.integrations.syncs.cluster.adapter import disagreement
 
     identities = remote.identities()
     if disagreement(identities):  # a node that is not current may have missed a restore

@@ -16,23 +16,23 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from discovery import model
+from discovery.base import model
+from discovery.base.credentials import client_tls
+from discovery.base.syntax import inputs
+from discovery.base.system import log, user_files
+from discovery.base.validation import field_errors, name_rules, number_rules
 from discovery.cli.common import options
 from discovery.cli.common.command import CONNECTION_SECTION, Sections, as_usage_error
 from discovery.client.http import Client
 from discovery.client.servers import to_list
-from discovery.security import client_tls
-from discovery.sync.engine.model import Owner, RunSettings, SourceUnavailable
-from discovery.sync.engine.work_queue import WorkQueue
-from discovery.syntax import inputs
-from discovery.system import log, user_files
-from discovery.validation import field_errors, name_rules, number_rules
+from discovery.integrations.syncs.engine.model import Owner, RunSettings, SourceUnavailable
+from discovery.integrations.syncs.engine.work_queue import WorkQueue
 
 if TYPE_CHECKING:
-    from discovery.sync.cluster.remote import Remote
-    from discovery.sync.engine.adapter import Adapter
-    from discovery.sync.engine.source import Source
-    from discovery.sync.engine.tasks import Task
+    from discovery.integrations.syncs.cluster.remote import Remote
+    from discovery.integrations.syncs.engine.adapter import Adapter
+    from discovery.integrations.syncs.engine.source import Source
+    from discovery.integrations.syncs.engine.tasks import Task
 
 Callback = Callable[..., None]
 Decorator = Callable[[Callback], Callback]
@@ -65,7 +65,7 @@ class SyncOptions:
 
     def remote(self) -> Remote:
         """Return the registry as a cluster that a task can follow."""
-        from discovery.sync.cluster.remote import Remote
+        from discovery.integrations.syncs.cluster.remote import Remote
 
         with self.connect() as client:
             return Remote(client.server_list, client.token, client.token_file)
@@ -239,7 +239,7 @@ def _flags(keep_stale: str) -> list[Decorator]:
 
 def run(kind: str, name: str, adapter: Adapter | None, common: SyncOptions, tasks: Sequence[Task] = ()) -> None:
     """Run the sync ``KIND/NAME``. Without an adapter, only the tasks run."""
-    from discovery.sync.engine.adapter_source import AdapterSource
+    from discovery.integrations.syncs.engine.adapter_source import AdapterSource
 
     owner = Owner(name, kind=kind)
     queue = WorkQueue()
@@ -250,7 +250,7 @@ def run_source(
     owner: Owner, source: Source | None, queue: WorkQueue, common: SyncOptions, tasks: Sequence[Task] = ()
 ) -> None:
     """Run a sync whose source has its own cache, and adds its changes to ``queue``."""
-    from discovery.sync.engine import runner
+    from discovery.integrations.syncs.engine import runner
 
     try:
         runner.run(owner, source, queue, tasks, common.settings, connect=common.connect, listen=common.listen)

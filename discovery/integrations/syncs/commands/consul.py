@@ -10,19 +10,26 @@ from typing import TYPE_CHECKING, Final
 import click
 from msgspec.structs import replace
 
+from discovery.base.syntax import inputs
+from discovery.base.system import user_files
 from discovery.cli.common import options
 from discovery.cli.common.command import CONNECTION_SECTION, Command, as_usage_error
-from discovery.cli.sync import common as shared
-from discovery.cli.sync.common import SECTIONS, SOURCE_SECTION, SourceOptions, SyncOptions, name_option, sync_options
 from discovery.client.http import Client
 from discovery.client.servers import InvalidServer, server_url
-from discovery.sync.engine.model import SourceUnavailable, excerpt
-from discovery.syntax import inputs
-from discovery.system import user_files
+from discovery.integrations.syncs.commands import common as shared
+from discovery.integrations.syncs.commands.common import (
+    SECTIONS,
+    SOURCE_SECTION,
+    SourceOptions,
+    SyncOptions,
+    name_option,
+    sync_options,
+)
+from discovery.integrations.syncs.engine.model import SourceUnavailable, excerpt
 
 if TYPE_CHECKING:
-    from discovery.sync.consul.client import ConsulClient
-    from discovery.sync.engine.tasks import Task
+    from discovery.integrations.syncs.consul.client import ConsulClient
+    from discovery.integrations.syncs.engine.tasks import Task
 
 NAME: Final = "consul"
 _TOKEN_HELP: Final = "File with a Consul ACL token  [default: $CONSUL_HTTP_TOKEN_FILE or $CONSUL_HTTP_TOKEN]"  # noqa: S105
@@ -34,7 +41,7 @@ source_options: Final = shared.source_options(
 
 def connect(source: SourceOptions) -> ConsulClient:
     """Return a client for the Consul cluster that the options name."""
-    from discovery.sync.consul.client import ConsulClient, token_source
+    from discovery.integrations.syncs.consul.client import ConsulClient, token_source
 
     if not source.urls:
         raise click.UsageError("--source is required, as in --source http://10.0.0.1:8500")
@@ -116,10 +123,10 @@ def consul(
     common: SyncOptions,
 ) -> None:
     """Mirror Consul's catalog, in one or both directions."""
-    from discovery.sync.consul.adapter import ConsulAdapter
-    from discovery.sync.consul.convert import Selection
-    from discovery.sync.consul.kv import KeyMirror
-    from discovery.sync.consul.writer import CatalogCleaner, CatalogWriter
+    from discovery.integrations.syncs.consul.adapter import ConsulAdapter
+    from discovery.integrations.syncs.consul.convert import Selection
+    from discovery.integrations.syncs.consul.kv import KeyMirror
+    from discovery.integrations.syncs.consul.writer import CatalogCleaner, CatalogWriter
 
     if all_keys and prefixes:
         raise click.UsageError("give either --kv or --all-keys")
@@ -182,7 +189,7 @@ def handover(
     token: str,
 ) -> None:
     """Move a host's services from its Consul agent, or back."""
-    from discovery.sync.consul.handover import AgentApi, Handover, HandoverError
+    from discovery.integrations.syncs.consul.handover import AgentApi, Handover, HandoverError
 
     if grace_s < 1:
         raise click.BadParameter("it must be at least 1s", param_hint="'--grace'")

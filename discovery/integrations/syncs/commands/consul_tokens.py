@@ -14,14 +14,14 @@ import click
 
 from discovery.cli.common import options, output
 from discovery.cli.common.command import CONNECTION_SECTION, Command
-from discovery.cli.sync import common, consul
 from discovery.client import http
 from discovery.client.http import Client, Unreachable
 from discovery.client.problem import format_problem
-from discovery.sync.engine.model import SourceUnavailable
+from discovery.integrations.syncs.commands import common, consul
+from discovery.integrations.syncs.engine.model import SourceUnavailable
 
 if TYPE_CHECKING:
-    from discovery.sync.consul.acl_tokens import ConsulToken
+    from discovery.integrations.syncs.consul.acl_tokens import ConsulToken
 
 
 class Outcome(TypedDict):
@@ -62,7 +62,9 @@ def consul_tokens(
     client: Client,
 ) -> None:
     """Import Consul ACL tokens with their secrets."""
-    from discovery.sync.consul.acl_tokens import TokenReader  # imported late, because it loads the HCL parser
+    from discovery.integrations.syncs.consul.acl_tokens import (
+        TokenReader,  # imported late, because it loads the HCL parser
+    )
 
     if allow and not accessors:
         raise click.UsageError("--allow requires --accessor, so that it does not widen every token")

@@ -8,9 +8,9 @@ from typing import Final
 
 import click
 
+from discovery.base.syntax import inputs
 from discovery.cli.common.command import Command, as_usage_error
-from discovery.cli.sync import common as shared
-from discovery.syntax import inputs
+from discovery.integrations.syncs.commands import common as shared
 
 PORT: Final = 2379
 
@@ -94,8 +94,8 @@ def etcd(
 ) -> None:
     """Mirror SkyDNS and CoreDNS records from etcd."""
     # Imported late, so that other commands start without the HTTP library.
-    from discovery.sync.etcd.adapter import EtcdAdapter
-    from discovery.sync.etcd.convert import Layout, root_of
+    from discovery.integrations.syncs.etcd.adapter import EtcdAdapter
+    from discovery.integrations.syncs.etcd.convert import Layout, root_of
 
     if namespace_from_key and namespace is not None:
         raise click.UsageError("give either --namespace or --namespace-from-key")

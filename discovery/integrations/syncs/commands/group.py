@@ -7,16 +7,16 @@ from typing import Any, Final
 
 import click
 
-from discovery import limits, model
+from discovery.base import limits, model
+from discovery.base.naming import sites
+from discovery.base.reserved_keys import sync_keys
+from discovery.base.syntax import inputs
+from discovery.base.text import printable
 from discovery.cli.common import options, output
 from discovery.cli.common.command import Group
 from discovery.cli.common.progress import polls
-from discovery.cli.sync import cluster, consul, consul_tokens, etcd, kubernetes, zookeeper
 from discovery.client.http import API, Client
-from discovery.naming import sites
-from discovery.reserved_keys import sync_keys
-from discovery.syntax import inputs
-from discovery.text import printable
+from discovery.integrations.syncs.commands import cluster, consul, consul_tokens, etcd, kubernetes, zookeeper
 
 REAPPEAR_S: Final = 3.0  # a running replica restores its keys within a few polls
 _HEADINGS: Final = ("SYNC", "STATE", "REPLICAS", "CONNECTED", "INSTANCES", "STALE SINCE", "REASON")

@@ -12,19 +12,19 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from discovery.base.reserved_keys import sync_keys
 from discovery.cli.common import options, output
 from discovery.cli.common.command import Command, as_usage_error, is_given
 from discovery.cli.setup.errors import SetupError
-from discovery.cli.sync import common as shared
 from discovery.client import profile
-from discovery.reserved_keys import sync_keys
-from discovery.sync.engine.model import CLUSTER_META_KEY, Owner
-from discovery.sync.engine.work_queue import WorkQueue
-from discovery.sync.kubernetes.convert import ANSWER_MODES, AnswerMode
+from discovery.integrations.syncs.commands import common as shared
+from discovery.integrations.syncs.engine.model import CLUSTER_META_KEY, Owner
+from discovery.integrations.syncs.engine.work_queue import WorkQueue
+from discovery.integrations.syncs.kubernetes.convert import ANSWER_MODES, AnswerMode
 
 if TYPE_CHECKING:
-    from discovery.sync.engine.tasks import Task
-    from discovery.sync.kubernetes.transport import ApiConfig
+    from discovery.integrations.syncs.engine.tasks import Task
+    from discovery.integrations.syncs.kubernetes.transport import ApiConfig
 
 logger: Final = logging.getLogger(__name__)
 
@@ -61,7 +61,7 @@ def _with_login_file(command: shared.Callback) -> shared.Callback:
 
 def _use_login_file(file: Path, secret: str, cluster: str) -> None:
     from discovery.cli.setup.login import OVERRIDES
-    from discovery.cli.sync.login_file import logged_in
+    from discovery.integrations.syncs.commands.login_file import logged_in
 
     flags = {"servers": "--server", "ca_file": "--ca-file", "token_file": "--token-file", "jwt_file": "--jwt-file"}
     for name, flag in flags.items():
@@ -187,12 +187,12 @@ def kubernetes(
     if no_import and not exports:
         raise click.UsageError("--no-import leaves nothing to do; add --export NS")
     # Imported late, so that other commands start without the Kubernetes client.
-    from discovery.sync.kubernetes import kubeconfig as kubeconfigs
+    from discovery.integrations.syncs.kubernetes import kubeconfig as kubeconfigs
 
     with as_usage_error(kubeconfigs.KubeconfigError):
         config = kubeconfigs.find(api, kubeconfig, api_token_file, api_ca, context=context)
     # Slow, so it follows the checks.
-    from discovery.sync.kubernetes.source import Cluster, KubernetesSource, ObjectCache
+    from discovery.integrations.syncs.kubernetes.source import Cluster, KubernetesSource, ObjectCache
 
     queue = WorkQueue()
     cache = ObjectCache(namespaces or ("",), set(exclude) - set(namespaces), queue.add)
@@ -208,8 +208,8 @@ def kubernetes(
 def _export_tasks(
     config: ApiConfig, cluster: str, namespaces: Sequence[str], grace_s: float, common: shared.SyncOptions
 ) -> list[Task]:
-    from discovery.sync.kubernetes.export.status import ExportStatus
-    from discovery.sync.kubernetes.export.writer import Exporter
+    from discovery.integrations.syncs.kubernetes.export.status import ExportStatus
+    from discovery.integrations.syncs.kubernetes.export.writer import Exporter
 
     logger.info("exporting the namespace%s %s", "s" if len(namespaces) > 1 else "", ", ".join(namespaces))
     owner = Owner(cluster, kind=sync_keys.EXPORT)

@@ -10,10 +10,10 @@ from typing import Final
 
 import click
 
+from discovery.base.syntax import inputs
 from discovery.cli.common.command import Command
-from discovery.cli.sync import common as shared
-from discovery.sync.engine.model import Owner, SourceIdentity
-from discovery.syntax import inputs
+from discovery.integrations.syncs.commands import common as shared
+from discovery.integrations.syncs.engine.model import Owner, SourceIdentity
 
 PORT: Final = 2181
 
@@ -114,10 +114,10 @@ def zookeeper(
     if importlib.util.find_spec("kazoo") is None:
         install = f"{sys.executable} -m pip install 'kazoo>=2.11'"
         raise click.ClickException(f"this command needs the Python package kazoo; install it with: {install}")
-    from discovery.sync.engine.registry import RegistryClient
-    from discovery.sync.engine.source_status import read_identity
-    from discovery.sync.zookeeper.adapter import ZooKeeperAdapter
-    from discovery.sync.zookeeper.session import Ensemble
+    from discovery.integrations.syncs.engine.registry import RegistryClient
+    from discovery.integrations.syncs.engine.source_status import read_identity
+    from discovery.integrations.syncs.zookeeper.adapter import ZooKeeperAdapter
+    from discovery.integrations.syncs.zookeeper.session import Ensemble
 
     def stored() -> SourceIdentity | None:
         with common.connect() as client:

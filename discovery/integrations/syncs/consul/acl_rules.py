@@ -11,15 +11,15 @@ import json
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 
-from discovery.access import acl
-from discovery.agent.files import hcl
-from discovery.reserved_keys import consul_names
+from discovery.base.access import acl
+from discovery.base.reserved_keys import catalog_names
+from discovery.host.agent.files import hcl
 
 _DENY, _READ, _WRITE = range(3)
 _LEVELS: Final = {"deny": _DENY, "read": _READ, "list": _READ, "write": _WRITE}
 _PERMISSIONS: Final = {_READ: "read", _WRITE: "register"}
-_ALL_SERVICES: Final = f"register:{consul_names.NAMESPACE}/*"
-_ALL_KEYS: Final = f"register:key:{consul_names.KV}*"
+_ALL_SERVICES: Final = f"register:{catalog_names.NAMESPACE}/*"
+_ALL_KEYS: Final = f"register:key:{catalog_names.KV}*"
 _NEEDS: Final = {"session": _ALL_KEYS, "event": _ALL_SERVICES, "query": _ALL_SERVICES, "operator": "operate"}
 """The rule that writing each of these resources needs here. It allows more, so it is never added automatically."""
 
@@ -142,20 +142,20 @@ def _levels_within(
     for (other_resource, other, other_is_prefix), level in levels.items():
         if other_resource != resource:
             continue
-        spellings = {other} if resource == "key" else {other.lower(), *([consul_names.label(other)] if other else [])}
+        spellings = {other} if resource == "key" else {other.lower(), *([catalog_names.label(other)] if other else [])}
         if is_prefix:
             if any(spelling.startswith(name) for spelling in spellings):
                 yield level
-        elif not other_is_prefix and (name if resource == "key" else consul_names.label(name)) in spellings:
+        elif not other_is_prefix and (name if resource == "key" else catalog_names.label(name)) in spellings:
             yield level
 
 
 def _scope(resource: str, name: str, is_prefix: bool) -> str:
     """Return the scope of the rule for a name or prefix, or an empty string if there is none."""
     if resource == "key":
-        scope = f"key:{consul_names.kv_prefixes(name)[0]}*" if is_prefix else f"key:{consul_names.kv_key(name)}"
+        scope = f"key:{catalog_names.kv_prefixes(name)[0]}*" if is_prefix else f"key:{catalog_names.kv_key(name)}"
         return scope if is_prefix or not name.endswith("*") else ""
     if not is_prefix:
-        return f"{consul_names.NAMESPACE}/{consul_names.label(name)}" if name else ""
-    scope = f"{consul_names.NAMESPACE}/{name}*"
+        return f"{catalog_names.NAMESPACE}/{catalog_names.label(name)}" if name else ""
+    scope = f"{catalog_names.NAMESPACE}/{name}*"
     return scope if "_" not in name and acl.parse_rule(f"read:{scope}") else ""

@@ -11,11 +11,11 @@ from urllib.parse import quote
 
 import msgspec
 
-from discovery import limits
-from discovery.security.tokens import IMPORTED_SECRET
-from discovery.sync.consul import acl_rules
-from discovery.sync.consul.acl_rules import Grant, Translation
-from discovery.sync.consul.client import ConsulClient
+from discovery.base import limits
+from discovery.base.credentials.tokens import IMPORTED_SECRET
+from discovery.integrations.syncs.consul import acl_rules
+from discovery.integrations.syncs.consul.acl_rules import Grant, Translation
+from discovery.integrations.syncs.consul.client import ConsulClient
 
 ANONYMOUS: Final = "00000000-0000-0000-0000-000000000002"
 _HIDDEN: Final = "<hidden>"

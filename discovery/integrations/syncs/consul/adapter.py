@@ -16,15 +16,15 @@ from urllib.parse import quote
 
 import msgspec
 
-from discovery import model
-from discovery.reserved_keys import consul_names
-from discovery.sync.consul import convert, objects
-from discovery.sync.consul.catalog import CatalogCopy, Version
-from discovery.sync.consul.client import PROBE_TIMEOUT_S, QUERY_GAP_S, ConsulClient, Params, Response
-from discovery.sync.consul.convert import Selection
-from discovery.sync.consul.objects import HealthEntry, Summary
-from discovery.sync.engine.adapter import Record, Sink
-from discovery.sync.engine.model import Coverage, Key, SourceIdentity, SourceUnavailable
+from discovery.base import model
+from discovery.base.reserved_keys import catalog_names
+from discovery.integrations.syncs.consul import convert, objects
+from discovery.integrations.syncs.consul.catalog import CatalogCopy, Version
+from discovery.integrations.syncs.consul.client import PROBE_TIMEOUT_S, QUERY_GAP_S, ConsulClient, Params, Response
+from discovery.integrations.syncs.consul.convert import Selection
+from discovery.integrations.syncs.consul.objects import HealthEntry, Summary
+from discovery.integrations.syncs.engine.adapter import Record, Sink
+from discovery.integrations.syncs.engine.model import Coverage, Key, SourceIdentity, SourceUnavailable
 
 REQUEST_COST_BYTES: Final = 16 * 1024  # a request takes as much CPU, on both sides, as this much of the catalog
 CONNECTIONS: Final = 4  # for the requests about single services
@@ -46,7 +46,7 @@ class ConsulAdapter:
 
     def coverage(self) -> Coverage:
         """Return the only namespace that the Consul API shows."""
-        return Coverage((consul_names.NAMESPACE,))
+        return Coverage((catalog_names.NAMESPACE,))
 
     def scopes(self) -> Sequence[str]:
         """Return the only scope."""

@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from discovery.sync.consul.convert import Selection
-from discovery.sync.consul.objects import HealthEntry, Summary
+from discovery.integrations.syncs.consul.convert import Selection
+from discovery.integrations.syncs.consul.objects import HealthEntry, Summary
 
 
 class Version(NamedTuple):

@@ -16,13 +16,13 @@ from typing import Final
 import httpx2
 import msgspec
 
-from discovery import limits
-from discovery.retry.server_list import ServerList
-from discovery.security import client_tls
-from discovery.sync import source_http
-from discovery.sync.engine.model import SourceIdentity
-from discovery.sync.source_http import RequestFailed
-from discovery.system import user_files
+from discovery.base import limits
+from discovery.base.credentials import client_tls
+from discovery.base.retry.server_list import ServerList
+from discovery.base.system import user_files
+from discovery.integrations.syncs import source_http
+from discovery.integrations.syncs.engine.model import SourceIdentity
+from discovery.integrations.syncs.source_http import RequestFailed
 
 TOKEN_VARIABLE: Final = "CONSUL_HTTP_TOKEN"  # noqa: S105
 TOKEN_FILE_VARIABLE: Final = "CONSUL_HTTP_TOKEN_FILE"  # noqa: S105

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import functools
 
-from discovery import limits, model
-from discovery.reserved_keys import consul_names
-from discovery.sync.consul.objects import HealthEntry, Service
-from discovery.sync.engine.adapter import Record
-from discovery.sync.engine.model import Body
-from discovery.traffic import default_port, health, placement
-from discovery.validation import address_rules
+from discovery.base import limits, model
+from discovery.base.reserved_keys import catalog_names
+from discovery.base.traffic import default_port, health, placement
+from discovery.base.validation import address_rules
+from discovery.integrations.syncs.consul.objects import HealthEntry, Service
+from discovery.integrations.syncs.engine.adapter import Record
+from discovery.integrations.syncs.engine.model import Body
 
-label = functools.lru_cache(maxsize=65536)(consul_names.label)
+label = functools.lru_cache(maxsize=65536)(catalog_names.label)
 
 
 class Selection:
@@ -27,7 +27,7 @@ class Selection:
         self.names = names
         self.excluded = excluded
         self._labels = set(map(label, names))
-        self._excluded_labels = {consul_names.SERVER_SERVICE, *map(label, excluded)}
+        self._excluded_labels = {catalog_names.SERVER_SERVICE, *map(label, excluded)}
         self.tags = {tag.lower() for tag in tags}
 
     def includes_name(self, name: str) -> bool:
@@ -69,8 +69,8 @@ def record(entry: HealthEntry) -> Record:
             "checks": _checks(entry),
         },
     }
-    key = consul_names.NAMESPACE, label(service.service)
-    return Record(entry.path, key, consul_names.mirror_id(node.node, service.id), body)
+    key = catalog_names.NAMESPACE, label(service.service)
+    return Record(entry.path, key, catalog_names.mirror_id(node.node, service.id), body)
 
 
 def _addresses(entry: HealthEntry) -> list[str]:

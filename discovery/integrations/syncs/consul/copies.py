@@ -13,10 +13,10 @@ from typing import Any, Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from discovery.reserved_keys import consul_names
-from discovery.sync.consul import convert
-from discovery.sync.consul.convert import Selection
-from discovery.sync.consul.objects import (
+from discovery.base.reserved_keys import catalog_names
+from discovery.integrations.syncs.consul import convert
+from discovery.integrations.syncs.consul.convert import Selection
+from discovery.integrations.syncs.consul.objects import (
     NODE_META_KEY,
     SYNC_META_KEY,
     Check,
@@ -85,7 +85,7 @@ def desired(entries: Iterable[HealthEntry], selection: Selection, sync: str) -> 
 
 def _copy(entry: HealthEntry, sync: str) -> Copy:
     source, service = entry.node, entry.service
-    is_host = source.node != consul_names.CLUSTER_NODE
+    is_host = source.node != catalog_names.CLUSTER_NODE
     marks = {SYNC_META_KEY: sync, "external-source": "discovery"}
     node = Node(
         node_name(source.node, sync),

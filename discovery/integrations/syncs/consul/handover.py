@@ -15,15 +15,15 @@ from urllib.parse import quote
 
 import msgspec
 
+from discovery.base.reserved_keys import catalog_names
 from discovery.client.http import Client
 from discovery.client.problem import format_problem
 from discovery.client.protocol import Unreachable
-from discovery.reserved_keys import consul_names
-from discovery.sync.consul import copies, handover_plan, objects
-from discovery.sync.consul.client import ConsulClient
-from discovery.sync.consul.handover_plan import Registrations
-from discovery.sync.consul.objects import Check, HealthEntry, Service
-from discovery.sync.engine.model import SourceUnavailable
+from discovery.integrations.syncs.consul import copies, handover_plan, objects
+from discovery.integrations.syncs.consul.client import ConsulClient
+from discovery.integrations.syncs.consul.handover_plan import Registrations
+from discovery.integrations.syncs.consul.objects import Check, HealthEntry, Service
+from discovery.integrations.syncs.engine.model import SourceUnavailable
 
 POLL_INTERVAL_S: Final = 0.2
 _HANDOVER_CHECK: Final = "_handover"  # on a released instance, until the sync has written it
@@ -101,7 +101,7 @@ class AgentApi:
     def require_readable(self, *resources: tuple[str, str]) -> None:
         """Refuse a token that may not read all services, or these resources of Consul. Lists would omit them."""
         if not isinstance(self._client, ConsulClient):
-            self.send("GET", f"/api/v1/namespaces/{consul_names.NAMESPACE}/services/{_ANY_SERVICE}/instances")
+            self.send("GET", f"/api/v1/namespaces/{catalog_names.NAMESPACE}/services/{_ANY_SERVICE}/instances")
             return
         try:
             denied = self._client.unreadable([("service", ""), *resources])

@@ -17,8 +17,8 @@ from urllib.parse import quote
 
 import msgspec
 
-from discovery.reserved_keys.agents import LIVENESS_CHECK
-from discovery.sync.consul.objects import Check, Service, Weights, worst
+from discovery.base.reserved_keys.agents import LIVENESS_CHECK
+from discovery.integrations.syncs.consul.objects import Check, Service, Weights, worst
 
 COPY_META_KEY: Final = "discovery-handover"
 """Marks the copy of a Nomad service until Nomad replaces it."""

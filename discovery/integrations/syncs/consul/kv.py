@@ -19,15 +19,15 @@ from urllib.parse import quote
 import msgspec
 from msgspec.structs import replace
 
-from discovery import limits
-from discovery.model import KeyRecord
-from discovery.reserved_keys import consul_names, core_keys, kv_entry, sync_keys
-from discovery.sync.consul import kv_plan
-from discovery.sync.consul.client import ConsulClient, Response
-from discovery.sync.consul.kv_plan import Action, Base, Value
-from discovery.sync.engine.model import Owner
-from discovery.sync.engine.registry import PermanentError, RegistryClient
-from discovery.sync.engine.tasks import TaskContext
+from discovery.base import limits
+from discovery.base.model import KeyRecord
+from discovery.base.reserved_keys import catalog_names, core_keys, kv_entry, sync_keys
+from discovery.integrations.syncs.consul import kv_plan
+from discovery.integrations.syncs.consul.client import ConsulClient, Response
+from discovery.integrations.syncs.consul.kv_plan import Action, Base, Value
+from discovery.integrations.syncs.engine.model import Owner
+from discovery.integrations.syncs.engine.registry import PermanentError, RegistryClient
+from discovery.integrations.syncs.engine.tasks import TaskContext
 
 POLL_INTERVAL_S: Final = 0.5  # time between polls of the registry
 RETRY_POLLS: Final = 10  # polls after which a pass that had problems is repeated
@@ -208,7 +208,7 @@ class _Pass:
         for prefix in _stored_prefixes(prefixes):
             for item in self._registry.items(f"kv/{quote(prefix)}", "items", prefix="true"):
                 entry = kv_entry.read(KeyRecord(base64.b64decode(item["value_base64"]), 0, 0, 0, 0))
-                values[consul_names.kv_name(item["key"])] = Value(
+                values[catalog_names.kv_name(item["key"])] = Value(
                     entry.value, entry.flags, entry.session, item["revision"]
                 )
         return values
@@ -329,7 +329,7 @@ class _Pass:
         yield base_key, change.base_revision, None if is_empty else msgspec.json.encode(change.base)
         if change.action == "import":
             value = change.consul and kv_entry.KVEntry(change.consul.data, change.consul.flags).encoded()
-            yield consul_names.kv_key(change.key), change.local.revision if change.local else 0, value
+            yield catalog_names.kv_key(change.key), change.local.revision if change.local else 0, value
 
 
 def _refusal(response: Response) -> _Refused:
@@ -361,7 +361,7 @@ def _drain(changes: queue.SimpleQueue[Exception | None]) -> bool:
 
 
 def _stored_prefixes(prefixes: Sequence[str]) -> list[str]:
-    return [stored for prefix in prefixes for stored in consul_names.kv_prefixes(prefix)]
+    return [stored for prefix in prefixes for stored in catalog_names.kv_prefixes(prefix)]
 
 
 def _path(key: str) -> str:

@@ -10,8 +10,8 @@ from typing import Final
 
 import msgspec
 
-from discovery.reserved_keys import consul_names
-from discovery.traffic import health
+from discovery.base.reserved_keys import catalog_names
+from discovery.base.traffic import health
 
 SYNC_META_KEY: Final = "discovery-sync"
 """Marks the nodes and services that a sync has written to Consul. The value is its name."""
@@ -94,7 +94,7 @@ class Service(_Object, frozen=True):
     @property
     def is_ordinary(self) -> bool:
         """Whether it is neither part of the mesh nor one of Consul's servers."""
-        return self.kind in ("", "typical") and self.service.lower() != consul_names.SERVER_SERVICE
+        return self.kind in ("", "typical") and self.service.lower() != catalog_names.SERVER_SERVICE
 
 
 class Check(_Object, frozen=True):

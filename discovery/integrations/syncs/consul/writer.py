@@ -15,18 +15,18 @@ from typing import Final
 
 import msgspec
 
+from discovery.base.reserved_keys import catalog_names
 from discovery.client.protocol import Unreachable
-from discovery.reserved_keys import consul_names
-from discovery.sync.cluster.changes import instance_path
-from discovery.sync.cluster.follower import Follower
-from discovery.sync.cluster.remote import Json, Remote, parsing, rejection
-from discovery.sync.consul import copies, objects
-from discovery.sync.consul.client import ConsulClient
-from discovery.sync.consul.convert import Selection
-from discovery.sync.consul.copies import Catalog, Change, Copy, NodeChanges, Operation, Place
-from discovery.sync.engine.model import Outage, SourceUnavailable
-from discovery.sync.engine.tasks import TaskContext, start_loop
-from discovery.sync.source_http import RequestFailed
+from discovery.integrations.syncs.cluster.changes import instance_path
+from discovery.integrations.syncs.cluster.follower import Follower
+from discovery.integrations.syncs.cluster.remote import Json, Remote, parsing, rejection
+from discovery.integrations.syncs.consul import copies, objects
+from discovery.integrations.syncs.consul.client import ConsulClient
+from discovery.integrations.syncs.consul.convert import Selection
+from discovery.integrations.syncs.consul.copies import Catalog, Change, Copy, NodeChanges, Operation, Place
+from discovery.integrations.syncs.engine.model import Outage, SourceUnavailable
+from discovery.integrations.syncs.engine.tasks import TaskContext, start_loop
+from discovery.integrations.syncs.source_http import RequestFailed
 
 VERIFY_INTERVAL_S: Final = 10.0  # between comparisons with Consul while the registry does not change
 REFRESH_INTERVAL_S: Final = 300.0  # between reads of all services; a change of a node alone causes no event
@@ -207,7 +207,7 @@ class CatalogWriter:
 
     def _start_follower(self, stopped: threading.Event) -> None:
         if self._follower is None:
-            follower = Follower(self._remote, consul_names.NAMESPACE, _Changes.convert)
+            follower = Follower(self._remote, catalog_names.NAMESPACE, _Changes.convert)
             follow = functools.partial(follower.follow, self._changes, stopped)
             self._follower = start_loop("the registry", follow, self._changes.failed, stopped)
 

@@ -12,7 +12,7 @@ from typing import Protocol
 
 import msgspec
 
-from discovery.sync.engine.model import Body, Coverage, Key, SourceIdentity
+from discovery.integrations.syncs.engine.model import Body, Coverage, Key, SourceIdentity
 
 
 class Record(msgspec.Struct, frozen=True, gc=False):
@@ -68,7 +68,7 @@ class Adapter(Protocol):
 
     Attributes:
         has_health: the source knows whether its instances are healthy. If not, the engine withholds the record of a
-            server whose own registration has failed (:mod:`discovery.sync.engine.history`).
+            server whose own registration has failed (:mod:`discovery.integrations.syncs.engine.history`).
     """
 
     has_health: bool

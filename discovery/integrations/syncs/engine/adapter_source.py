@@ -16,10 +16,10 @@ import msgspec
 from prometheus_client.core import GaugeMetricFamily, Metric
 
 from discovery.client import bulk
-from discovery.sync.engine import takeover
-from discovery.sync.engine.adapter import Adapter
-from discovery.sync.engine.history import TakeoverHistories
-from discovery.sync.engine.model import (
+from discovery.integrations.syncs.engine import takeover
+from discovery.integrations.syncs.engine.adapter import Adapter
+from discovery.integrations.syncs.engine.history import TakeoverHistories
+from discovery.integrations.syncs.engine.model import (
     ActualState,
     Coverage,
     DesiredState,
@@ -34,12 +34,18 @@ from discovery.sync.engine.model import (
     pack,
     unpack,
 )
-from discovery.sync.engine.records import UNREADABLE, Records, Scope
-from discovery.sync.engine.registry import InstanceDelete, InstancePut, PermanentError, RegistryClient, WriteResult
-from discovery.sync.engine.source import Comparison, ReplicaContext, Source, States
-from discovery.sync.engine.tasks import start_loop
-from discovery.sync.engine.telemetry import log_incomplete_takeover, watch_metrics
-from discovery.sync.engine.work_queue import WorkQueue
+from discovery.integrations.syncs.engine.records import UNREADABLE, Records, Scope
+from discovery.integrations.syncs.engine.registry import (
+    InstanceDelete,
+    InstancePut,
+    PermanentError,
+    RegistryClient,
+    WriteResult,
+)
+from discovery.integrations.syncs.engine.source import Comparison, ReplicaContext, Source, States
+from discovery.integrations.syncs.engine.tasks import start_loop
+from discovery.integrations.syncs.engine.telemetry import log_incomplete_takeover, watch_metrics
+from discovery.integrations.syncs.engine.work_queue import WorkQueue
 
 logger: Final = logging.getLogger(__name__)
 

@@ -15,11 +15,11 @@ from urllib.parse import quote
 
 import msgspec
 
-from discovery.reserved_keys import core_keys
-from discovery.sync.engine import takeover
-from discovery.sync.engine.model import Key
-from discovery.sync.engine.registry import PermanentError, TemporaryError
-from discovery.sync.engine.source import ReplicaContext
+from discovery.base.reserved_keys import core_keys
+from discovery.integrations.syncs.engine import takeover
+from discovery.integrations.syncs.engine.model import Key
+from discovery.integrations.syncs.engine.registry import PermanentError, TemporaryError
+from discovery.integrations.syncs.engine.source import ReplicaContext
 
 logger: Final = logging.getLogger(__name__)
 

@@ -19,11 +19,11 @@ from typing import Final
 
 import msgspec
 
+from discovery.base.reserved_keys import sync_keys
 from discovery.client.renewal import Renewal
-from discovery.reserved_keys import sync_keys
-from discovery.sync.engine.model import Coverage
-from discovery.sync.engine.observer import Observer
-from discovery.sync.engine.registry import RegistryClient
+from discovery.integrations.syncs.engine.model import Coverage
+from discovery.integrations.syncs.engine.observer import Observer
+from discovery.integrations.syncs.engine.registry import RegistryClient
 
 logger: Final = logging.getLogger(__name__)
 

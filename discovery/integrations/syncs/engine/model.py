@@ -9,10 +9,10 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from discovery.naming import sites
-from discovery.reserved_keys import sync_keys
-from discovery.reserved_keys.sync_keys import ManagedSettings
-from discovery.text import printable
+from discovery.base.naming import sites
+from discovery.base.reserved_keys import sync_keys
+from discovery.base.reserved_keys.sync_keys import ManagedSettings
+from discovery.base.text import printable
 
 Key = tuple[str, str]
 """The namespace and name of a service."""

@@ -14,10 +14,10 @@ from typing import Any, Final
 
 import msgspec
 
+from discovery.base.reserved_keys import core_keys, sync_keys
 from discovery.client.protocol import Response
-from discovery.reserved_keys import core_keys, sync_keys
-from discovery.sync.engine.model import Coverage, InstanceEvent, Key, SourceIdentity
-from discovery.sync.engine.registry import RegistryClient, decode_events
+from discovery.integrations.syncs.engine.model import Coverage, InstanceEvent, Key, SourceIdentity
+from discovery.integrations.syncs.engine.registry import RegistryClient, decode_events
 
 LISTED_MAX: Final = 50  # listing more keys costs more than a watch, which needs a new connection
 

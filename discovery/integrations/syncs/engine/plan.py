@@ -13,9 +13,9 @@ from typing import Final
 
 import msgspec
 
-from discovery.reserved_keys import sync_keys
-from discovery.reserved_keys.sync_keys import ManagedSettings
-from discovery.sync.engine.model import ActualState, Body, Claim, DesiredState, is_registered
+from discovery.base.reserved_keys import sync_keys
+from discovery.base.reserved_keys.sync_keys import ManagedSettings
+from discovery.integrations.syncs.engine.model import ActualState, Body, Claim, DesiredState, is_registered
 
 NEWEST_CLAIM: Final = 2**63  # the create revision of a claim that is not written yet
 FOREIGN_SETTINGS: Final = "has settings that the sync did not create; remove them or exclude the Service"

@@ -22,12 +22,12 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
+from discovery.base.retry.backoff import retry_delay_s
 from discovery.client import bulk
 from discovery.client.http import Client
 from discovery.client.protocol import HEARTBEATS_PER_TTL
-from discovery.retry.backoff import retry_delay_s
-from discovery.sync.engine.leases import Leases
-from discovery.sync.engine.model import (
+from discovery.integrations.syncs.engine.leases import Leases
+from discovery.integrations.syncs.engine.model import (
     ActualState,
     Coverage,
     DesiredState,
@@ -39,21 +39,28 @@ from discovery.sync.engine.model import (
     Version,
     excerpt,
 )
-from discovery.sync.engine.observer import Changes, Observer
-from discovery.sync.engine.plan import DeleteInstance, MirrorPlan, PutInstance, additions, collisions, plan
-from discovery.sync.engine.registry import (
+from discovery.integrations.syncs.engine.observer import Changes, Observer
+from discovery.integrations.syncs.engine.plan import (
+    DeleteInstance,
+    MirrorPlan,
+    PutInstance,
+    additions,
+    collisions,
+    plan,
+)
+from discovery.integrations.syncs.engine.registry import (
     ConcurrentWrite,
     PermanentError,
     RegistryClient,
     RequestPool,
     TemporaryError,
 )
-from discovery.sync.engine.source import ReplicaContext, Source
-from discovery.sync.engine.source_status import SourceClaim, SourceConflict, Staleness
-from discovery.sync.engine.telemetry import Telemetry
-from discovery.sync.engine.trust import RECHECK_S, SourceBackoff, Trust
-from discovery.sync.engine.work_queue import WorkQueue
-from discovery.sync.engine.writer import Batched, Writer, record_results
+from discovery.integrations.syncs.engine.source import ReplicaContext, Source
+from discovery.integrations.syncs.engine.source_status import SourceClaim, SourceConflict, Staleness
+from discovery.integrations.syncs.engine.telemetry import Telemetry
+from discovery.integrations.syncs.engine.trust import RECHECK_S, SourceBackoff, Trust
+from discovery.integrations.syncs.engine.work_queue import WorkQueue
+from discovery.integrations.syncs.engine.writer import Batched, Writer, record_results
 
 logger: Final = logging.getLogger(__name__)
 

@@ -12,12 +12,21 @@ from typing import Final, NoReturn
 import msgspec
 
 from discovery.api.schema import requests, views
-from discovery.errors import RegistryError
-from discovery.model import OWN_SERVICE, InstanceRecord
-from discovery.sync.engine.adapter import Entry, Malformed, Record, Unreadable
-from discovery.sync.engine.model import Key, Outage, Owner, WatchStatus, excerpt, mirrored_body, pack, unpack
-from discovery.sync.engine.work_queue import WorkQueue
-from discovery.validation import field_errors
+from discovery.base.errors import RegistryError
+from discovery.base.model import OWN_SERVICE, InstanceRecord
+from discovery.base.validation import field_errors
+from discovery.integrations.syncs.engine.adapter import Entry, Malformed, Record, Unreadable
+from discovery.integrations.syncs.engine.model import (
+    Key,
+    Outage,
+    Owner,
+    WatchStatus,
+    excerpt,
+    mirrored_body,
+    pack,
+    unpack,
+)
+from discovery.integrations.syncs.engine.work_queue import WorkQueue
 
 logger: Final = logging.getLogger(__name__)
 

@@ -15,15 +15,15 @@ from urllib.parse import quote, urlencode
 
 import msgspec
 
-from discovery import errors, limits, service_settings
+from discovery.base import errors, limits, service_settings
+from discovery.base.reserved_keys import sync_keys
+from discovery.base.reserved_keys.sync_keys import ManagedSettings
 from discovery.client import bulk
 from discovery.client.errors import UnexpectedResponse
 from discovery.client.http import Client
 from discovery.client.protocol import API, LINE_BYTES_MAX, Operation, Request, Response, Unreachable
 from discovery.client.runner import drive
-from discovery.reserved_keys import sync_keys
-from discovery.reserved_keys.sync_keys import ManagedSettings
-from discovery.sync.engine.model import (
+from discovery.integrations.syncs.engine.model import (
     ActualState,
     Body,
     Claim,

@@ -15,19 +15,19 @@ import msgspec
 from aiohttp import web
 from prometheus_client import generate_latest
 
+from discovery.base.system.listener import listen_in_thread
+from discovery.base.system.process import SignalFlag
 from discovery.client.http import Client
-from discovery.sync.engine.model import Key, Owner, RunSettings
-from discovery.sync.engine.plan import DeleteInstance, PutInstance, Write
-from discovery.sync.engine.reconciler import Reconciler
-from discovery.sync.engine.registry import PermanentError, RequestPool, TemporaryError
-from discovery.sync.engine.source import Source
-from discovery.sync.engine.source_status import SourceConflict
-from discovery.sync.engine.tasks import Task, TaskContext
-from discovery.sync.engine.telemetry import Telemetry
-from discovery.sync.engine.work_queue import WorkQueue
-from discovery.sync.engine.writer import WRITE_LABELS
-from discovery.system.listener import listen_in_thread
-from discovery.system.process import SignalFlag
+from discovery.integrations.syncs.engine.model import Key, Owner, RunSettings
+from discovery.integrations.syncs.engine.plan import DeleteInstance, PutInstance, Write
+from discovery.integrations.syncs.engine.reconciler import Reconciler
+from discovery.integrations.syncs.engine.registry import PermanentError, RequestPool, TemporaryError
+from discovery.integrations.syncs.engine.source import Source
+from discovery.integrations.syncs.engine.source_status import SourceConflict
+from discovery.integrations.syncs.engine.tasks import Task, TaskContext
+from discovery.integrations.syncs.engine.telemetry import Telemetry
+from discovery.integrations.syncs.engine.work_queue import WorkQueue
+from discovery.integrations.syncs.engine.writer import WRITE_LABELS
 
 TASK_STOP_S: Final = 5.0  # how long tasks may take to clean up after a signal
 PATIENCE_S: Final = 5.0  # how long --once waits for a failure to end

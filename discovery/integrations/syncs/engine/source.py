@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any, NamedTuple, Protocol
 
-from discovery.sync.engine.leases import Leases
-from discovery.sync.engine.model import (
+from discovery.integrations.syncs.engine.leases import Leases
+from discovery.integrations.syncs.engine.model import (
     ActualState,
     Coverage,
     DesiredState,
@@ -19,11 +19,11 @@ from discovery.sync.engine.model import (
     SourceHealth,
     SourceIdentity,
 )
-from discovery.sync.engine.observer import Observer
-from discovery.sync.engine.registry import InstanceDelete, InstancePut, RegistryClient, WriteResult
-from discovery.sync.engine.telemetry import Telemetry
-from discovery.sync.engine.trust import Trust
-from discovery.sync.engine.work_queue import WorkQueue
+from discovery.integrations.syncs.engine.observer import Observer
+from discovery.integrations.syncs.engine.registry import InstanceDelete, InstancePut, RegistryClient, WriteResult
+from discovery.integrations.syncs.engine.telemetry import Telemetry
+from discovery.integrations.syncs.engine.trust import Trust
+from discovery.integrations.syncs.engine.work_queue import WorkQueue
 
 States = tuple[DesiredState, ActualState]
 

@@ -23,12 +23,18 @@ from typing import Final
 
 import msgspec
 
+from discovery.base.reserved_keys import core_keys, sync_keys
 from discovery.client.renewal import Renewal
-from discovery.reserved_keys import core_keys, sync_keys
-from discovery.sync.engine.leases import ANNOUNCE_RETRY_S, Leases
-from discovery.sync.engine.model import RunSettings, SourceHealth, SourceIdentity, SourceUnavailable, excerpt
-from discovery.sync.engine.observer import Observer
-from discovery.sync.engine.registry import PermanentError, RegistryClient, TemporaryError
+from discovery.integrations.syncs.engine.leases import ANNOUNCE_RETRY_S, Leases
+from discovery.integrations.syncs.engine.model import (
+    RunSettings,
+    SourceHealth,
+    SourceIdentity,
+    SourceUnavailable,
+    excerpt,
+)
+from discovery.integrations.syncs.engine.observer import Observer
+from discovery.integrations.syncs.engine.registry import PermanentError, RegistryClient, TemporaryError
 
 logger: Final = logging.getLogger(__name__)
 

@@ -17,10 +17,10 @@ from typing import Any, Final, Literal
 
 import msgspec
 
-from discovery.reserved_keys import consul_names
-from discovery.sync.engine.model import CLUSTER_META_KEY, Body, InstanceEvent
-from discovery.traffic import removals
-from discovery.traffic.health import WAS_FAILING
+from discovery.base.reserved_keys import catalog_names
+from discovery.base.traffic import removals
+from discovery.base.traffic.health import WAS_FAILING
+from discovery.integrations.syncs.engine.model import CLUSTER_META_KEY, Body, InstanceEvent
 
 Mark = tuple[bytes, int | str]
 _FAILURES: Final = ("expired", "check_failed", "container_died")  # kinds of events
@@ -187,7 +187,7 @@ def _packed_endpoints(body: str) -> set[Mark]:
 
 def _mirrored_marks(id: str, body: Mapping[str, Any]) -> list[Mark]:
     mirror = body.get("mirror", {})
-    node = [(_text(mirror["node"]), consul_names.plain_id(mirror.get("id") or id))] if mirror.get("node") else []
+    node = [(_text(mirror["node"]), catalog_names.plain_id(mirror.get("id") or id))] if mirror.get("node") else []
     return [*_endpoints(body), *node]
 
 

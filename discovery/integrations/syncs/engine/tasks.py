@@ -12,11 +12,11 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Final, Protocol
 
+from discovery.base.retry.backoff import retry_delay_s
 from discovery.client.http import Client
-from discovery.retry.backoff import retry_delay_s
-from discovery.sync.engine.model import Outage, RunSettings, SourceUnavailable, excerpt
-from discovery.sync.engine.registry import ConcurrentWrite, PermanentError, TemporaryError
-from discovery.sync.engine.telemetry import Telemetry
+from discovery.integrations.syncs.engine.model import Outage, RunSettings, SourceUnavailable, excerpt
+from discovery.integrations.syncs.engine.registry import ConcurrentWrite, PermanentError, TemporaryError
+from discovery.integrations.syncs.engine.telemetry import Telemetry
 
 logger: Final = logging.getLogger(__name__)
 

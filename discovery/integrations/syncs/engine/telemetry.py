@@ -10,8 +10,8 @@ from typing import Final
 from prometheus_client import CollectorRegistry, Counter, Gauge
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
-from discovery.sync.engine.model import Key, Outage, WatchStatus, excerpt
-from discovery.sync.engine.takeover import Outcome
+from discovery.integrations.syncs.engine.model import Key, Outage, WatchStatus, excerpt
+from discovery.integrations.syncs.engine.takeover import Outcome
 
 logger: Final = logging.getLogger(__name__)
 

@@ -13,9 +13,9 @@ from typing import Final
 
 import msgspec
 
-from discovery.reserved_keys.sync_keys import ManagedSettings
-from discovery.retry.backoff import retry_delay_s
-from discovery.sync.engine.model import ActualState, DesiredState, Key, SourceUnavailable, Version
+from discovery.base.reserved_keys.sync_keys import ManagedSettings
+from discovery.base.retry.backoff import retry_delay_s
+from discovery.integrations.syncs.engine.model import ActualState, DesiredState, Key, SourceUnavailable, Version
 
 SUSPECT_S: Final = 30.0  # after a sign that the cache lags, every write is confirmed for this long
 RECHECK_S: Final = 1.0  # time between reads of a service whose cached state or settings are known to be stale

@@ -7,7 +7,7 @@ from collections import OrderedDict
 from collections.abc import Iterable
 from typing import Final
 
-from discovery.sync.engine.model import Key
+from discovery.integrations.syncs.engine.model import Key
 
 BACKGROUND_EVERY: Final = 10  # at least one in this many services is from the background, so that it cannot starve
 

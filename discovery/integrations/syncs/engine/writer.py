@@ -7,10 +7,23 @@ import itertools
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from discovery.sync.engine.model import ActualState, DesiredState, Key, Version
-from discovery.sync.engine.plan import DeleteInstance, PutInstance, SetClaim, SetSettings, Write, unfinished
-from discovery.sync.engine.registry import InstanceDelete, InstancePut, LeaseExpired, PermanentError, WriteResult
-from discovery.sync.engine.source import Comparison, ReplicaContext
+from discovery.integrations.syncs.engine.model import ActualState, DesiredState, Key, Version
+from discovery.integrations.syncs.engine.plan import (
+    DeleteInstance,
+    PutInstance,
+    SetClaim,
+    SetSettings,
+    Write,
+    unfinished,
+)
+from discovery.integrations.syncs.engine.registry import (
+    InstanceDelete,
+    InstancePut,
+    LeaseExpired,
+    PermanentError,
+    WriteResult,
+)
+from discovery.integrations.syncs.engine.source import Comparison, ReplicaContext
 
 WRITE_LABELS: Final[dict[type[Write], str]] = {
     PutInstance: "register",

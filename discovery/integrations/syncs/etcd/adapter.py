@@ -10,14 +10,14 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
-from discovery import limits
-from discovery.retry.server_list import ServerList
-from discovery.sync.engine.adapter import Record, Sink
-from discovery.sync.engine.model import Coverage, Key, SourceIdentity, SourceUnavailable
-from discovery.sync.etcd import client
-from discovery.sync.etcd.client import Header, KeyValue, Login, Member, WatchResult
-from discovery.sync.etcd.convert import Change, Keyspace, Layout
-from discovery.sync.source_http import RequestFailed
+from discovery.base import limits
+from discovery.base.retry.server_list import ServerList
+from discovery.integrations.syncs.engine.adapter import Record, Sink
+from discovery.integrations.syncs.engine.model import Coverage, Key, SourceIdentity, SourceUnavailable
+from discovery.integrations.syncs.etcd import client
+from discovery.integrations.syncs.etcd.client import Header, KeyValue, Login, Member, WatchResult
+from discovery.integrations.syncs.etcd.convert import Change, Keyspace, Layout
+from discovery.integrations.syncs.source_http import RequestFailed
 
 logger: Final = logging.getLogger(__name__)
 

@@ -12,9 +12,9 @@ from typing import Final
 import httpx2
 import msgspec
 
-from discovery import limits
-from discovery.sync import source_http
-from discovery.sync.source_http import RequestFailed
+from discovery.base import limits
+from discovery.integrations.syncs import source_http
+from discovery.integrations.syncs.source_http import RequestFailed
 
 PAGE_KEYS: Final = 2_000
 PAGE_S_MAX: Final = 30.0

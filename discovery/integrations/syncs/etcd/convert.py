@@ -16,12 +16,12 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from discovery import limits, model
-from discovery.sync import json_fields
-from discovery.sync.engine.adapter import Entry, Malformed, Record
-from discovery.sync.engine.model import Body, Key
-from discovery.sync.json_fields import InvalidRecord
-from discovery.validation import field_errors, name_rules
+from discovery.base import limits, model
+from discovery.base.validation import field_errors, name_rules
+from discovery.integrations.syncs import json_fields
+from discovery.integrations.syncs.engine.adapter import Entry, Malformed, Record
+from discovery.integrations.syncs.engine.model import Body, Key
+from discovery.integrations.syncs.json_fields import InvalidRecord
 
 PRIORITY_DEFAULT: Final = 10  # the defaults of CoreDNS
 WEIGHT_DEFAULT: Final = 100

@@ -10,11 +10,17 @@ from typing import Any, Final
 import httpx2
 import msgspec
 
-from discovery import limits
-from discovery.sync.kubernetes.credentials import CredentialError
-from discovery.sync.kubernetes.objects import KINDS, Resource
-from discovery.sync.kubernetes.transport import ApiConfig, ApiServerError, InvalidResponse, Transport, split_events
-from discovery.text import printable
+from discovery.base import limits
+from discovery.base.text import printable
+from discovery.integrations.syncs.kubernetes.credentials import CredentialError
+from discovery.integrations.syncs.kubernetes.objects import KINDS, Resource
+from discovery.integrations.syncs.kubernetes.transport import (
+    ApiConfig,
+    ApiServerError,
+    InvalidResponse,
+    Transport,
+    split_events,
+)
 
 PAGE_SIZE: Final = 500
 PAGE_S_MAX: Final = 30.0

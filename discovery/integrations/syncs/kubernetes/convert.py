@@ -19,10 +19,10 @@ import hashlib
 from collections.abc import Iterable, Sequence
 from typing import Final, Literal, NamedTuple
 
-from discovery import limits, model
-from discovery.sync.engine.model import CLUSTER_META_KEY, REGION_META_KEY, Body, DesiredState
-from discovery.sync.kubernetes.objects import Endpoint, EndpointPort, EndpointSlice, Ingress, Service
-from discovery.validation import address_rules, number_rules
+from discovery.base import limits, model
+from discovery.base.validation import address_rules, number_rules
+from discovery.integrations.syncs.engine.model import CLUSTER_META_KEY, REGION_META_KEY, Body, DesiredState
+from discovery.integrations.syncs.kubernetes.objects import Endpoint, EndpointPort, EndpointSlice, Ingress, Service
 
 AnswerMode = Literal["endpoints", "cluster-ip", "load-balancer"]
 ANSWER_MODES: Final[tuple[AnswerMode, ...]] = ("endpoints", "cluster-ip", "load-balancer")

@@ -22,7 +22,7 @@ from typing import IO, Annotated, Any, Final, Protocol
 
 import msgspec
 
-from discovery.system import user_files
+from discovery.base.system import user_files
 
 PLUGIN_VERSIONS: Final = ("client.authentication.k8s.io/v1", "client.authentication.k8s.io/v1beta1")
 PLUGIN_S_MAX: Final = 30.0

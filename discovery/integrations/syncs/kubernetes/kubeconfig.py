@@ -19,16 +19,16 @@ import httpx2
 import msgspec
 import yaml
 
-from discovery.sync.kubernetes.credentials import (
+from discovery.base.syntax import inputs
+from discovery.base.system import user_files
+from discovery.integrations.syncs.kubernetes.credentials import (
     PLUGIN_VERSIONS,
     CredentialError,
     CredentialSource,
     ExecPlugin,
     StoredCredentials,
 )
-from discovery.sync.kubernetes.transport import ApiConfig, tls_context
-from discovery.syntax import inputs
-from discovery.system import user_files
+from discovery.integrations.syncs.kubernetes.transport import ApiConfig, tls_context
 
 SERVICE_ACCOUNT_DIR: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 """The directory with a pod's token and the cluster's CA (Kubernetes: "Accessing the API from a Pod")."""

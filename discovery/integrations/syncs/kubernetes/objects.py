@@ -10,7 +10,7 @@ from typing import Final, Literal
 
 import msgspec
 
-from discovery.sync.engine.model import WatchStatus
+from discovery.integrations.syncs.engine.model import WatchStatus
 
 SERVICE_NAME_LABEL: Final = "kubernetes.io/service-name"
 """The label of an EndpointSlice that names its Service."""

@@ -18,10 +18,11 @@ from typing import Any, Final, Protocol
 
 import msgspec
 
-from discovery.retry.backoff import retry_delay_s
-from discovery.sync.engine.model import Outage
-from discovery.sync.kubernetes.client import Item, ResourceClient
-from discovery.sync.kubernetes.objects import (
+from discovery.base.retry.backoff import retry_delay_s
+from discovery.base.text import printable
+from discovery.integrations.syncs.engine.model import Outage
+from discovery.integrations.syncs.kubernetes.client import Item, ResourceClient
+from discovery.integrations.syncs.kubernetes.objects import (
     CUSTOM_RESOURCES,
     SERVICE_NAME_LABEL,
     TYPES,
@@ -30,8 +31,7 @@ from discovery.sync.kubernetes.objects import (
     Resource,
     Service,
 )
-from discovery.sync.kubernetes.transport import ApiConfig, ApiServerError, InvalidResponse
-from discovery.text import printable
+from discovery.integrations.syncs.kubernetes.transport import ApiConfig, ApiServerError, InvalidResponse
 
 WATCH_S: Final = 60  # the API server then ends the watch
 RELIST_S: Final = 300.0

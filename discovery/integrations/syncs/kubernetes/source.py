@@ -16,9 +16,9 @@ from typing import Final
 import msgspec
 from prometheus_client.core import Metric
 
-from discovery.reserved_keys.sync_keys import ManagedSettings
-from discovery.sync.engine import takeover
-from discovery.sync.engine.model import (
+from discovery.base.reserved_keys.sync_keys import ManagedSettings
+from discovery.integrations.syncs.engine import takeover
+from discovery.integrations.syncs.engine.model import (
     ActualState,
     Claim,
     Coverage,
@@ -29,14 +29,14 @@ from discovery.sync.engine.model import (
     SourceIdentity,
     SourceUnavailable,
 )
-from discovery.sync.engine.plan import NEWEST_CLAIM
-from discovery.sync.engine.source import Comparison, ReplicaContext, Source, States
-from discovery.sync.engine.telemetry import log_incomplete_takeover, watch_metrics
-from discovery.sync.engine.trust import RECHECK_S
-from discovery.sync.kubernetes.convert import AnswerMode, desired_state, located
-from discovery.sync.kubernetes.objects import EndpointSlice, Object, ReflectorStatus, Resource, Service
-from discovery.sync.kubernetes.reflector import Reflector, read_service
-from discovery.sync.kubernetes.transport import ApiConfig, ApiServerError
+from discovery.integrations.syncs.engine.plan import NEWEST_CLAIM
+from discovery.integrations.syncs.engine.source import Comparison, ReplicaContext, Source, States
+from discovery.integrations.syncs.engine.telemetry import log_incomplete_takeover, watch_metrics
+from discovery.integrations.syncs.engine.trust import RECHECK_S
+from discovery.integrations.syncs.kubernetes.convert import AnswerMode, desired_state, located
+from discovery.integrations.syncs.kubernetes.objects import EndpointSlice, Object, ReflectorStatus, Resource, Service
+from discovery.integrations.syncs.kubernetes.reflector import Reflector, read_service
+from discovery.integrations.syncs.kubernetes.transport import ApiConfig, ApiServerError
 
 logger: Final = logging.getLogger(__name__)
 

@@ -16,10 +16,16 @@ from typing import Final
 import httpx2
 import msgspec
 
-from discovery import __version__, limits
-from discovery.security import client_tls, pem_files
-from discovery.sync.kubernetes.credentials import Credential, CredentialError, CredentialSource, StoredCredentials
-from discovery.system import user_files
+from discovery import __version__
+from discovery.base import limits
+from discovery.base.credentials import client_tls, pem_files
+from discovery.base.system import user_files
+from discovery.integrations.syncs.kubernetes.credentials import (
+    Credential,
+    CredentialError,
+    CredentialSource,
+    StoredCredentials,
+)
 
 CONNECT_S_MAX: Final = 5.0
 _ACCEPT: Final = "application/json, */*"  # as in kubectl; the signing keys have a media type of their own

@@ -13,10 +13,10 @@ from typing import Any, Final
 
 from kazoo.client import KazooClient
 
-from discovery.sync.engine.adapter import Record, Sink, Unreadable
-from discovery.sync.engine.model import Coverage, Key, SourceIdentity, SourceUnavailable, excerpt
-from discovery.sync.zookeeper.session import Ensemble, catch_up, connected
-from discovery.sync.zookeeper.tree import Tree, permission_denied
+from discovery.integrations.syncs.engine.adapter import Record, Sink, Unreadable
+from discovery.integrations.syncs.engine.model import Coverage, Key, SourceIdentity, SourceUnavailable, excerpt
+from discovery.integrations.syncs.zookeeper.session import Ensemble, catch_up, connected
+from discovery.integrations.syncs.zookeeper.tree import Tree, permission_denied
 
 logger: Final = logging.getLogger(__name__)
 

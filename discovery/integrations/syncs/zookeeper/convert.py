@@ -9,12 +9,12 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
-from discovery import limits, model
-from discovery.reserved_keys import consul_names
-from discovery.sync import json_fields
-from discovery.sync.engine.adapter import Entry, Malformed, Record
-from discovery.sync.engine.model import Body, Key
-from discovery.sync.json_fields import InvalidRecord
+from discovery.base import limits, model
+from discovery.base.reserved_keys import catalog_names
+from discovery.integrations.syncs import json_fields
+from discovery.integrations.syncs.engine.adapter import Entry, Malformed, Record
+from discovery.integrations.syncs.engine.model import Body, Key
+from discovery.integrations.syncs.json_fields import InvalidRecord
 
 MAIN_PORT: Final = "service"
 """The name of a Curator instance's ``port`` and of a member's ``serviceEndpoint``."""
@@ -45,7 +45,7 @@ def service_name(root: str, path: str) -> str:
     """Return the name of an instance's service: its parent's path below the root, or else the root's own name."""
     parent = path.rpartition("/")[0]
     name = (parent.removeprefix(root).strip("/") or parent.rpartition("/")[2]).replace("/", "-").lower()
-    return name if model.is_name(name) else consul_names.label(name)
+    return name if model.is_name(name) else catalog_names.label(name)
 
 
 def instance_id(path: str, *, is_member: bool) -> str:
@@ -125,7 +125,7 @@ def _ports(numbers: Mapping[str, int]) -> list[Body]:
 
 
 class UnreadableZnodes:
-    """Some unreadable znodes below the roots. It implements :data:`~discovery.sync.engine.adapter.Unreadable`.
+    """Some unreadable znodes below the roots. It implements ``syncs.engine.adapter.Unreadable``.
 
     It finds the one from which a mirrored instance may have come. Only the path of such a znode is known. It may be an
     instance, a service, or an ancestor of services.

@@ -18,7 +18,7 @@ from kazoo.exceptions import AuthFailedError, KazooException
 from kazoo.handlers.threading import KazooTimeoutError, SequentialThreadingHandler
 from kazoo.protocol.states import Callback, KazooState
 
-from discovery.sync.engine.model import SourceUnavailable, excerpt
+from discovery.integrations.syncs.engine.model import SourceUnavailable, excerpt
 
 SESSION_TIMEOUT_S: Final = 6.0  # kazoo gives up on a silent server after two thirds of this
 RESPONSE_S_MAX: Final = 10.0

@@ -11,12 +11,12 @@ from typing import Any, Final
 from kazoo.client import KazooClient
 from kazoo.exceptions import NoAuthError, NoNodeError
 
-from discovery import limits
-from discovery.sync.engine.adapter import Entry, Malformed, Record
-from discovery.sync.engine.model import SourceUnavailable, excerpt
-from discovery.sync.zookeeper import convert
-from discovery.sync.zookeeper.convert import UnreadableZnodes
-from discovery.sync.zookeeper.session import RESPONSE_S_MAX
+from discovery.base import limits
+from discovery.integrations.syncs.engine.adapter import Entry, Malformed, Record
+from discovery.integrations.syncs.engine.model import SourceUnavailable, excerpt
+from discovery.integrations.syncs.zookeeper import convert
+from discovery.integrations.syncs.zookeeper.convert import UnreadableZnodes
+from discovery.integrations.syncs.zookeeper.session import RESPONSE_S_MAX
 
 RECHECK_S: Final = 1.0
 SCAN_S: Final = 30.0  # the least time between two reads of a znode that has a watch

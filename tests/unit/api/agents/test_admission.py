@@ -10,14 +10,14 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from discovery import limits
-from discovery.agent import entries
-from discovery.agent.entries import Correction, Entry, Name
-from discovery.checks.results import ConsulResult, Report
-from discovery.consul import agent_membership
-from discovery.registry import write_locks
-from discovery.reserved_keys import consul_records
-from discovery.reserved_keys.agents import FILE_CLIENT, AgentInfo
+from discovery.base import limits
+from discovery.base.reserved_keys import catalog_records
+from discovery.base.reserved_keys.agents import FILE_CLIENT, AgentInfo
+from discovery.cluster.catalog import agent_membership
+from discovery.cluster.catalog.checks.results import ConsulResult, Report
+from discovery.cluster.registry import write_locks
+from discovery.host.agent import entries
+from discovery.host.agent.entries import Correction, Entry, Name
 from harness.waiting import until
 
 EDGES, AT_ONCE, WEB = 10, 4, Name("service", "web")
@@ -59,7 +59,7 @@ class Site:
     def results(self, name: str, count: int = 1) -> Awaitable[Any]:
         checks = [check for check in entries.read(self.registry.store, name, WEB).checks if check.kind == "tcp"]
         results = tuple(
-            ConsulResult(consul_records.key_of(check), check.modify, "passing", "") for check in checks[:count]
+            ConsulResult(catalog_records.key_of(check), check.modify, "passing", "") for check in checks[:count]
         )
         return self.client.request("POST", f"/api/v1/agents/{name}/checks", msgspec.json.encode(Report(consul=results)))
 

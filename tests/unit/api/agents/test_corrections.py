@@ -8,12 +8,12 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from discovery.agent import entries
-from discovery.agent.entries import Correction, Name
-from discovery.command import Deregister, Evict, Revoke, SetHold, Stage, Switch
-from discovery.feature_levels import HOLDS, LEVEL
-from discovery.reserved_keys.agents import FILE_CLIENT, liveness_key
-from discovery.traffic import holds
+from discovery.base.command import Deregister, Evict, Revoke, SetHold, Stage, Switch
+from discovery.base.feature_levels import HOLDS, LEVEL
+from discovery.base.reserved_keys.agents import FILE_CLIENT, liveness_key
+from discovery.base.traffic import holds
+from discovery.host.agent import entries
+from discovery.host.agent.entries import Correction, Name
 from harness.api.legacy_holds import store_legacy_hold
 from harness.api.server import serving
 

@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 
 from discovery.api.edge.upstream import Reply
-from discovery.command import Revoke
-from discovery.consul import agent_membership
-from discovery.registry.agent_contacts import Lag, NodeContacts, merge
-from discovery.registry.name_claims import SILENCE_S, NameClaims
-from discovery.reserved_keys.agents import COPIED_ID, TAKEN_NAME, TTL_MS, liveness_key
+from discovery.base.command import Revoke
+from discovery.base.reserved_keys.agents import COPIED_ID, TAKEN_NAME, TTL_MS, liveness_key
+from discovery.cluster.catalog import agent_membership
+from discovery.cluster.registry.agent_contacts import Lag, NodeContacts, merge
+from discovery.cluster.registry.name_claims import SILENCE_S, NameClaims
 
 pytestmark = pytest.mark.usefixtures("agent_scope")
 

@@ -7,14 +7,14 @@ import time
 import msgspec
 import pytest
 
-from discovery import feature_levels, limits
-from discovery.agent import entries
-from discovery.agent.entries import Correction, Name
-from discovery.command import Deregister, Put, Register, Revoke, Stage, Switch
-from discovery.model import Instance, Mirror
-from discovery.reserved_keys.agents import FILE_CLIENT
-from discovery.store import Store
-from discovery.store.recovery import with_new_history
+from discovery.base import feature_levels, limits
+from discovery.base.command import Deregister, Put, Register, Revoke, Stage, Switch
+from discovery.base.model import Instance, Mirror
+from discovery.base.reserved_keys.agents import FILE_CLIENT
+from discovery.cluster.store import Store
+from discovery.cluster.store.recovery import with_new_history
+from discovery.host.agent import entries
+from discovery.host.agent.entries import Correction, Name
 from harness.api.legacy_holds import store_legacy_hold
 from harness.api.server import serving
 

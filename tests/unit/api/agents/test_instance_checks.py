@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from discovery.command import PutToken, ReportChecks
-from discovery.model import Verdict
-from discovery.reserved_keys import consul_names
-from discovery.security import tokens
+from discovery.base.command import PutToken, ReportChecks
+from discovery.base.credentials import tokens
+from discovery.base.model import Verdict
+from discovery.base.reserved_keys import catalog_names
 from harness.api.server import serving
 
 pytestmark = pytest.mark.usefixtures("agent_scope")
@@ -62,7 +62,7 @@ async def test_consul_results_have_the_original_name_and_the_checks_of_the_node(
         ("check/update/t", {"Status": "warning", "Output": "slow\nquery"}),
     ):
         assert (await edge.request("PUT", f"/v1/agent/{path}", body)).status == 200
-    (instance,) = await results(client, path=SERVICE.replace("web", consul_names.label("My Service")))
+    (instance,) = await results(client, path=SERVICE.replace("web", catalog_names.label("My Service")))
     assert instance["consul"] == {"service": "My Service", "id": "x", "node": "e1"}
     assert [(check["id"], check["type"], check["scope"], check["status"]) for check in instance["checks"]] == [
         ("h", "http", "instance", "critical"),

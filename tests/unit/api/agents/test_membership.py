@@ -11,18 +11,18 @@ from aiohttp import web
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from discovery import limits
-from discovery.command import Evict, PutToken
-from discovery.consul import agent_membership
-from discovery.consul.agent_membership import REAP_AFTER_S
-from discovery.consul.check_reaper import CheckReaper
-from discovery.registry.agent_contacts import Lag
-from discovery.registry.name_claims import NameClaims
-from discovery.reserved_keys.agents import AgentInfo, liveness_key
-from discovery.reserved_keys.consul_records import NodeRecord
-from discovery.security import tokens
-from discovery.traffic import nat
-from discovery.traffic.calls import HostCalls
+from discovery.base import limits
+from discovery.base.command import Evict, PutToken
+from discovery.base.credentials import tokens
+from discovery.base.reserved_keys.agents import AgentInfo, liveness_key
+from discovery.base.reserved_keys.catalog_records import NodeRecord
+from discovery.base.traffic import nat
+from discovery.base.traffic.calls import HostCalls
+from discovery.cluster.catalog import agent_membership
+from discovery.cluster.catalog.agent_membership import REAP_AFTER_S
+from discovery.cluster.catalog.check_reaper import CheckReaper
+from discovery.cluster.registry.agent_contacts import Lag
+from discovery.cluster.registry.name_claims import NameClaims
 from harness.scale import scaled
 
 pytestmark = pytest.mark.usefixtures("agent_scope")

@@ -8,17 +8,17 @@ import contextlib
 import msgspec
 import pytest
 
-from discovery.access import host_tokens
+from discovery.base.access import host_tokens
+from discovery.base.command import Delete, PutToken
+from discovery.base.credentials import tokens
+from discovery.base.reserved_keys.overlay_blocks import KEY, OverlayHosts
+from discovery.base.system.state_file import StateFile
 from discovery.cli.setup import overlay as setup
 from discovery.cli.setup.errors import SetupError
 from discovery.client.async_http import AsyncClient
 from discovery.client.http import Client
-from discovery.command import Delete, PutToken
 from discovery.containers.model.overlay_files import MEMBERSHIP, Membership
-from discovery.network.process import membership as overlay_membership
-from discovery.reserved_keys.overlay_blocks import KEY, OverlayHosts
-from discovery.security import tokens
-from discovery.system.state_file import StateFile
+from discovery.containers.network.process import membership as overlay_membership
 from harness.api.server import serving
 from harness.waiting import until
 
@@ -226,7 +226,7 @@ async def test_invalid_opening_is_rejected(clients, prefix, names):
 
 
 async def test_openings_are_limited(clients, monkeypatch):
-    monkeypatch.setattr("discovery.limits.OVERLAY_OPENINGS_MAX", 1)
+    monkeypatch.setattr("discovery.base.limits.OVERLAY_OPENINGS_MAX", 1)
     send = clients["operator"].send
     await send("PUT", OPENING)
 

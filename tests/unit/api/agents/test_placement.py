@@ -7,15 +7,15 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from discovery import feature_levels
-from discovery.command import Revoke
-from discovery.consul import agent_membership
-from discovery.model import Instance
-from discovery.node import relocation
-from discovery.node.relocation import Relocator
-from discovery.registry.agent_directory import AgentDirectory
-from discovery.reserved_keys.agents import AgentInfo, liveness_key
-from discovery.traffic import placement
+from discovery.base import feature_levels
+from discovery.base.command import Revoke
+from discovery.base.model import Instance
+from discovery.base.reserved_keys.agents import AgentInfo, liveness_key
+from discovery.base.traffic import placement
+from discovery.cluster.catalog import agent_membership
+from discovery.cluster.registry.agent_directory import AgentDirectory
+from discovery.daemon.node import relocation
+from discovery.daemon.node.relocation import Relocator
 from harness.api.server import serving
 
 WEB = "/api/v1/namespaces/default/services/web/instances"

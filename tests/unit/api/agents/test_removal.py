@@ -7,11 +7,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from discovery.access import host_tokens
-from discovery.command import Evict, PutToken
-from discovery.errors import NotFound
-from discovery.reserved_keys.agents import liveness_key
-from discovery.security import tokens
+from discovery.base.access import host_tokens
+from discovery.base.command import Evict, PutToken
+from discovery.base.credentials import tokens
+from discovery.base.errors import NotFound
+from discovery.base.reserved_keys.agents import liveness_key
 from harness.api.server import serving
 
 pytestmark = pytest.mark.usefixtures("agent_scope")

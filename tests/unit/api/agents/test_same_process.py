@@ -9,13 +9,13 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from discovery import feature_levels, limits
-from discovery.agent import entries
-from discovery.agent.entries import Correction, Name
-from discovery.command import Deregister, Evict
-from discovery.reserved_keys.agents import FILE_CLIENT
-from discovery.store import Store
-from discovery.traffic import meta_keys
+from discovery.base import feature_levels, limits
+from discovery.base.command import Deregister, Evict
+from discovery.base.reserved_keys.agents import FILE_CLIENT
+from discovery.base.traffic import meta_keys
+from discovery.cluster.store import Store
+from discovery.host.agent import entries
+from discovery.host.agent.entries import Correction, Name
 
 WEB = "/api/v1/namespaces/default/services/web/instances/web"
 NATIVE = Name.of_instance("default", "web", "web")

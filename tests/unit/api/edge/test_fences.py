@@ -9,12 +9,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from discovery import feature_levels
 from discovery.api.edge import forwarder
 from discovery.api.edge.forwarder import Link
 from discovery.api.edge.upstream import Upstream
+from discovery.base import feature_levels
+from discovery.base.reserved_keys.agents import AgentInfo
 from discovery.client.servers import to_list
-from discovery.reserved_keys.agents import AgentInfo
 from harness.api.server import serving
 
 AGENT = SimpleNamespace(registered=True, is_contested=False, refusal="")

@@ -16,8 +16,6 @@ from unittest.mock import AsyncMock, Mock
 import aiohttp
 import pytest
 
-from discovery import feature_levels
-from discovery.api.consul.routes import ROUTES as CONSUL_ROUTES
 from discovery.api.edge import forwarder, upstream
 from discovery.api.edge.forwarder import Link
 from discovery.api.edge.routes import is_forwarded
@@ -25,12 +23,14 @@ from discovery.api.edge.upstream import Upstream
 from discovery.api.http import problem
 from discovery.api.request import quorum
 from discovery.api.routes import ROUTES
+from discovery.base import feature_levels
+from discovery.base.command import Put, PutToken
+from discovery.base.credentials import tokens
+from discovery.base.errors import FieldError, NotApplied, OutcomeUnknown, Unavailable
+from discovery.base.reserved_keys import edge_keys
+from discovery.base.reserved_keys.agents import AgentInfo
 from discovery.client.servers import to_list
-from discovery.command import Put, PutToken
-from discovery.errors import FieldError, NotApplied, OutcomeUnknown, Unavailable
-from discovery.reserved_keys import edge_keys
-from discovery.reserved_keys.agents import AgentInfo
-from discovery.security import tokens
+from discovery.integrations.consul.routes import ROUTES as CONSUL_ROUTES
 from harness.api.server import serving
 from harness.waiting import until
 

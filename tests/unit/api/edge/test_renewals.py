@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from discovery.api.edge.renewals import BATCH_WAIT_S_MAX, Batcher
-from discovery.errors import Unavailable
+from discovery.base.errors import Unavailable
 from harness.sim.event_loop import SimLoop
 from harness.sim.network import World
 

@@ -5,8 +5,8 @@ import itertools
 import pytest
 
 from discovery.api.handlers import active_host
-from discovery.conditions import Condition
-from discovery.registry.agent_contacts import Lag
+from discovery.base.conditions import Condition
+from discovery.cluster.registry.agent_contacts import Lag
 
 ANSWERING_NODE, CUT_NODE = Lag(0, 0), Lag(None, 0)
 EARLIER_HEARTBEAT = Lag(0, 1000)

@@ -9,9 +9,9 @@ import logging
 import pytest
 from msgspec.structs import replace
 
-from discovery import limits
-from discovery.command import Delete, Put, PutToken
-from discovery.security import tokens
+from discovery.base import limits
+from discovery.base.command import Delete, Put, PutToken
+from discovery.base.credentials import tokens
 from harness.api.server import serving
 from harness.cluster.cli import run_cli
 

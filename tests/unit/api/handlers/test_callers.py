@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from discovery import limits
+from discovery.base import limits
 
 API = "/api/v1/namespaces/shop/services/api"
 

@@ -5,11 +5,11 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from discovery import limits
-from discovery.command import PutToken
-from discovery.registry.call_board import KIND, CallBoard
-from discovery.security import tokens
-from discovery.traffic.calls import CallerName, HostCalls, Tally, Update
+from discovery.base import limits
+from discovery.base.command import PutToken
+from discovery.base.credentials import tokens
+from discovery.base.traffic.calls import CallerName, HostCalls, Tally, Update
+from discovery.cluster.registry.call_board import KIND, CallBoard
 from harness.api.server import serving
 
 BLOG = CallerName("service", "blog", "web", "blog")

@@ -9,14 +9,14 @@ from typing import Any
 
 import pytest
 
-from discovery.api.envoy.endpoints.assignment import AssignmentCache
-from discovery.api.envoy.endpoints.resources import ResourceName
-from discovery.api.envoy.rest import ENCODING
-from discovery.command import SetService
+from discovery.base.command import SetService
+from discovery.base.model import STATUSES, Instance, InstanceRecord, Port, Service
+from discovery.base.traffic.selection import Position
+from discovery.base.traffic.socket_owners import FAMILIES, Owners, dual_stack_groups, preferred
 from discovery.dns.zone.service import ServiceRoster
-from discovery.model import STATUSES, Instance, InstanceRecord, Port, Service
-from discovery.traffic.selection import Position
-from discovery.traffic.socket_owners import FAMILIES, Owners, dual_stack_groups, preferred
+from discovery.integrations.envoy.endpoints.assignment import AssignmentCache
+from discovery.integrations.envoy.endpoints.resources import ResourceName
+from discovery.integrations.envoy.rest import ENCODING
 
 ADDRESSES = [*(f"10.0.0.{number}" for number in range(1, 5)), *(f"fd00::{number}" for number in range(1, 5))]
 seeds = pytest.mark.parametrize("seed", range(40))

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from discovery import feature_levels
-from discovery.command import Put
-from discovery.feed import edge_frames
-from discovery.model import Instance, Port
+from discovery.base import feature_levels
+from discovery.base.command import Put
+from discovery.base.model import Instance, Port
+from discovery.cluster.feed import edge_frames
 
 WEB = "/api/v1/namespaces/default/services/web/instances"
 NAMED = Instance("default", "web", "db.1", ("db.example",), (Port("http", 80),))

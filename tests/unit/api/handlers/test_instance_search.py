@@ -8,10 +8,10 @@ import msgspec
 import pytest
 
 from discovery.api.handlers import instance_search
-from discovery.command import Deregister, Put, PutToken
-from discovery.model import STATUSES, Change, InstanceRecord
-from discovery.reserved_keys import service_addresses
-from discovery.security import tokens
+from discovery.base.command import Deregister, Put, PutToken
+from discovery.base.credentials import tokens
+from discovery.base.model import STATUSES, Change, InstanceRecord
+from discovery.base.reserved_keys import service_addresses
 from harness.api.server import serving
 from harness.commands import leased
 

@@ -9,11 +9,11 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from discovery import limits
 from discovery.api.handlers import instance_search
 from discovery.api.request import pagination
-from discovery.command import Deregister
-from discovery.errors import NotApplied, OutcomeUnknown
+from discovery.base import limits
+from discovery.base.command import Deregister
+from discovery.base.errors import NotApplied, OutcomeUnknown
 from harness.scale import scaled
 
 WEB = "/api/v1/namespaces/default/services/web"

@@ -8,8 +8,8 @@ from urllib.parse import quote
 
 import pytest
 
-from discovery import limits
-from discovery.command import Put
+from discovery.base import limits
+from discovery.base.command import Put
 
 KV = "/api/v1/kv"
 TXN = "/api/v1/txn"

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from discovery.errors import Conflict, NotFound, OutcomeUnknown, Unavailable
+from discovery.base.errors import Conflict, NotFound, OutcomeUnknown, Unavailable
 
 MEMBERS = "/api/v1/cluster/members"
 N4 = {"id": "n4", "raft": "10.0.0.4:8300", "http": "http://10.0.0.4:8500"}

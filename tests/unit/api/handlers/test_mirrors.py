@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from discovery.api.request import candidate_cache
-from discovery.command import PutToken
-from discovery.security import tokens
-from discovery.traffic import placement
+from discovery.base.command import PutToken
+from discovery.base.credentials import tokens
+from discovery.base.traffic import placement
 from harness.api.server import serving
 from harness.waiting import until
 

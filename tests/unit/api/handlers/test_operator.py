@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from discovery import feature_levels, limits
 from discovery.api.schema import views
-from discovery.command import MarkHost
-from discovery.model import Instance
-from discovery.registry.readiness import Problem
+from discovery.base import feature_levels, limits
+from discovery.base.command import MarkHost
+from discovery.base.model import Instance
+from discovery.cluster.registry.readiness import Problem
 
 WEB = "/api/v1/namespaces/default/services/web"
 

@@ -7,12 +7,12 @@ import time
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from discovery import limits
-from discovery.command import MarkHost, MarkPorts, PortState, PutToken
-from discovery.feed import edge_frames
-from discovery.registry.outages import Survey
-from discovery.security import tokens
-from discovery.store import Store
+from discovery.base import limits
+from discovery.base.command import MarkHost, MarkPorts, PortState, PutToken
+from discovery.base.credentials import tokens
+from discovery.cluster.feed import edge_frames
+from discovery.cluster.registry.outages import Survey
+from discovery.cluster.store import Store
 from harness.api.server import serving
 
 

@@ -7,16 +7,16 @@ from urllib.parse import urlencode
 
 import pytest
 
-from discovery import limits
-from discovery.access import acl
 from discovery.api.request import listing
 from discovery.api.request.listing import Listing
 from discovery.api.request.listing_cache import ListingCache, SharedListing, keep
 from discovery.api.request.search import Search
-from discovery.command import PutToken
-from discovery.model import Change, Event, Instance, InstanceRecord
-from discovery.security import tokens
-from discovery.traffic import holds
+from discovery.base import limits
+from discovery.base.access import acl
+from discovery.base.command import PutToken
+from discovery.base.credentials import tokens
+from discovery.base.model import Change, Event, Instance, InstanceRecord
+from discovery.base.traffic import holds
 from harness.api.server import serving
 
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from discovery.command import Put
+from discovery.base.command import Put
 
 KV = "/api/v1/kv/"
 HOLD = "consul/hold/default/db/db-0"

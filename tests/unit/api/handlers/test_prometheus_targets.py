@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from discovery.store import Store
+from discovery.cluster.store import Store
 
 PATH = "/api/v1/sd/prometheus"
 WEB = "/api/v1/namespaces/default/services/web/instances"

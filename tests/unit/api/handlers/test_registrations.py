@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
-from discovery import limits
 from discovery.api.handlers import instances, registrations
-from discovery.command import Grant, PutToken
-from discovery.errors import NotApplied, OutcomeUnknown, Overloaded, RegistryError
-from discovery.security import tokens
+from discovery.base import limits
+from discovery.base.command import Grant, PutToken
+from discovery.base.credentials import tokens
+from discovery.base.errors import NotApplied, OutcomeUnknown, Overloaded, RegistryError
 from harness.api.registry import MemoryRegistry
 from harness.api.server import serving
 

@@ -8,13 +8,13 @@ from typing import Any
 
 import pytest
 
-from discovery import limits
 from discovery.api.handlers import selection
 from discovery.api.http import read_budget
 from discovery.api.request import candidate_cache
-from discovery.command import Deregister, SetService
-from discovery.model import Policy, Port, Service
-from discovery.reserved_keys.agents import AgentInfo
+from discovery.base import limits
+from discovery.base.command import Deregister, SetService
+from discovery.base.model import Policy, Port, Service
+from discovery.base.reserved_keys.agents import AgentInfo
 from harness.api.server import serving
 from harness.waiting import until
 

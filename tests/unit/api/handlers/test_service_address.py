@@ -7,13 +7,13 @@ import asyncio
 import msgspec
 import pytest
 
-from discovery import feature_levels
-from discovery.command import Deregister, Put
-from discovery.errors import PreconditionFailed
-from discovery.registry import address_release
-from discovery.reserved_keys import service_addresses
-from discovery.reserved_keys.agents import SETTINGS_KEY
-from discovery.reserved_keys.service_addresses import AddressRecord
+from discovery.base import feature_levels
+from discovery.base.command import Deregister, Put
+from discovery.base.errors import PreconditionFailed
+from discovery.base.reserved_keys import service_addresses
+from discovery.base.reserved_keys.agents import SETTINGS_KEY
+from discovery.base.reserved_keys.service_addresses import AddressRecord
+from discovery.cluster.registry import address_release
 from harness.waiting import until
 
 WEB = "/api/v1/namespaces/default/services/web"

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from discovery.command import PutToken, SetService
-from discovery.model import Service
-from discovery.security import tokens
+from discovery.base.command import PutToken, SetService
+from discovery.base.credentials import tokens
+from discovery.base.model import Service
 from harness.api.server import serving
 
 SERVICES = "/api/v1/namespaces/default/services"

@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
-from discovery import errors, limits
-from discovery.command import Stage, Switch, Unstage
-from discovery.store import Snapshot
-from discovery.store.apply.restore import STEP
-from discovery.store.snapshot import backup
+from discovery.base import errors, limits
+from discovery.base.command import Stage, Switch, Unstage
+from discovery.cluster.store import Snapshot
+from discovery.cluster.store.apply.restore import STEP
+from discovery.cluster.store.snapshot import backup
 from harness.waiting import until
 
 PATH = "/api/v1/snapshot"

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from discovery.containers.hooks import cni_config
 from discovery.containers.model import labels
+from discovery.integrations.hooks import cni_config
 
 WEB = "/api/v1/namespaces/default/services/web"
 FIRST = f"{WEB}/instances/web-0"

@@ -11,17 +11,17 @@ import time
 import pytest
 from click.testing import CliRunner
 
-from discovery import feature_levels
-from discovery.access import host_tokens
 from discovery.api import auth
+from discovery.base import feature_levels
+from discovery.base.access import host_tokens
+from discovery.base.command import PutToken, ReplaceToken
+from discovery.base.credentials import tokens
+from discovery.base.errors import PreconditionFailed
+from discovery.base.model import Token
+from discovery.base.system import atomic_file
 from discovery.cli.root import group
 from discovery.client import profile
-from discovery.command import PutToken, ReplaceToken
-from discovery.errors import PreconditionFailed
-from discovery.feed import edge_frames
-from discovery.model import Token
-from discovery.security import tokens
-from discovery.system import atomic_file
+from discovery.cluster.feed import edge_frames
 from harness.api.server import serving
 from harness.waiting import until
 

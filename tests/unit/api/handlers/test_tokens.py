@@ -10,17 +10,17 @@ from typing import Any
 
 import pytest
 
-from discovery import limits
-from discovery.access import acl
 from discovery.api import auth
 from discovery.api.handlers import instance_search
 from discovery.api.request import pagination
-from discovery.command import DropToken, Put, PutToken
+from discovery.base import limits
+from discovery.base.access import acl
+from discovery.base.command import DropToken, Put, PutToken
+from discovery.base.credentials import tokens
+from discovery.base.errors import NotApplied
+from discovery.base.model import Service, Token
 from discovery.dns.lookup.resolver import Resolver
 from discovery.dns.zone.settings import DnsSettings
-from discovery.errors import NotApplied
-from discovery.model import Service, Token
-from discovery.security import tokens
 from harness.api.server import serving
 from harness.fakes.dns_case import Registry as DnsRegistry
 from harness.fakes.static_names import load_static

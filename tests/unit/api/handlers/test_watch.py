@@ -8,11 +8,11 @@ from typing import Any
 import aiohttp
 import pytest
 
-from discovery import limits
 from discovery.api.watch.encoding import ChangeEncoder
 from discovery.api.watch.fanout import Fanout
-from discovery.command import Delete, Meta, Put, StartHistory, Txn, TxnOp, encode
-from discovery.store import Store
+from discovery.base import limits
+from discovery.base.command import Delete, Meta, Put, StartHistory, Txn, TxnOp, encode
+from discovery.cluster.store import Store
 from harness.waiting import until
 
 WEB = "/api/v1/namespaces/default/services/web"

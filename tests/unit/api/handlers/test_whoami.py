@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from discovery.command import PutToken
-from discovery.security import tokens
+from discovery.base.command import PutToken
+from discovery.base.credentials import tokens
 from harness.api.server import serving
 
 ALL = ["read", "register", "operate"]

@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from discovery import limits
 from discovery.api.http import content_type
 from discovery.api.http.content_type import ContentTypeFilter
+from discovery.base import limits
 from harness.scale import scaled
 
 TWO_TYPES = b"Content-Type: application/octet-stream\r\ncontent-type: application/json\r\n"

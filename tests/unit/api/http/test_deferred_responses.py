@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 from aiohttp import web
 
-from discovery import limits
 from discovery.api.http.raw_response import RawResponse
 from discovery.api.http.server import Connection
-from discovery.errors import Overloaded
+from discovery.base import limits
+from discovery.base.errors import Overloaded
 from harness.waiting import until
 
 GET = b"GET /api/v1/namespaces HTTP/1.1\r\nHost: localhost\r\n\r\n"

@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
-from discovery.config import loader
-from discovery.frontend.own_host import OwnHost
-from discovery.frontend.servers import Frontend
-from discovery.lease.leadership import log_task_failure
+from discovery.base.config import loader
+from discovery.base.system.tasks import BackgroundTasks
+from discovery.cluster.lease.leadership import log_task_failure
+from discovery.daemon.frontend.own_host import OwnHost
+from discovery.daemon.frontend.servers import Frontend
 from discovery.supervisor.launch import NodeSettings, dns_settings
-from discovery.system.tasks import BackgroundTasks
 
 
 @pytest.mark.parametrize(

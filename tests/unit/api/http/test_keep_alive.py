@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 from aiohttp import web
 
-from discovery import limits
 from discovery.api.http.server import Connection, Server
+from discovery.base import limits
 from harness.waiting import until
 
 TIMEOUT_S = 20.0

@@ -7,8 +7,8 @@ import random
 
 import pytest
 
-from discovery import limits
 from discovery.api.http import read_budget
+from discovery.base import limits
 
 
 class Work:

@@ -6,7 +6,7 @@ import pytest
 from multidict import CIMultiDict
 
 from discovery.api.http.request_guard import HOST_CACHE_MAX, RateLimiter, RequestGuard, zone_patterns
-from discovery.errors import ClientError, Forbidden, TooManyRequests
+from discovery.base.errors import ClientError, Forbidden, TooManyRequests
 
 GUARD = RequestGuard(frozenset({"n1.example.org"}), frozenset({"n1.discovery.system"}))
 

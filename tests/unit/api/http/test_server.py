@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from discovery import limits
 from discovery.api.http import server as server_module
+from discovery.base import limits
 from harness.waiting import until
 
 Dial = Callable[..., Awaitable[tuple[asyncio.StreamReader, asyncio.StreamWriter]]]

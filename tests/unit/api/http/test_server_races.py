@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from discovery import limits
 from discovery.api.http import server as server_module
 from discovery.api.http.body import read_body
+from discovery.base import limits
 from harness.waiting import until
 
 CHUNKED = b"PUT /api/v1/kv/a HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n"

@@ -14,14 +14,14 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 
-from discovery import limits
 from discovery.api.app import ApiSettings, make_app, serve
 from discovery.api.http import tls
+from discovery.base import limits
+from discovery.base.command import Put
+from discovery.base.credentials import client_tls
+from discovery.base.credentials.cert_reloader import CertReloader
+from discovery.base.credentials.server_tls import InvalidCertificate, TlsFiles, load_https
 from discovery.cli.root import group
-from discovery.command import Put
-from discovery.security import client_tls
-from discovery.security.cert_reloader import CertReloader
-from discovery.security.server_tls import InvalidCertificate, TlsFiles, load_https
 from discovery.supervisor import upgrade_status
 from harness.cluster.certificates import Authority
 

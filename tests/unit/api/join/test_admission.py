@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from discovery import limits, model
-from discovery.access import host_tokens
 from discovery.api.join import admission
-from discovery.errors import Conflict
-from discovery.model import Token
-from discovery.raft.protocol.status import MemberStatus
+from discovery.base import limits, model
+from discovery.base.access import host_tokens
+from discovery.base.errors import Conflict
+from discovery.base.model import Token
+from discovery.cluster.raft.protocol.status import MemberStatus
 
 
 def member(number: int, role: str = "follower", alive: bool = True) -> MemberStatus:

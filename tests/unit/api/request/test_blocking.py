@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from discovery import limits
 from discovery.api.routes import ROUTES
+from discovery.base import limits
 from harness.waiting import until
 
 WEB = "/api/v1/namespaces/default/services/web"

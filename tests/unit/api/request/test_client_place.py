@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from discovery.api.request.client_place import HostNetworks
-from discovery.system.netlink import Address, Link
+from discovery.base.system.netlink import Address, Link
 
 LINKS = [
     Link(2, ""),
@@ -58,7 +58,7 @@ def test_bridge_with_a_physical_port_has_no_containers(ip: IPv4Address, addresse
 @pytest.mark.system
 def test_real_bridge_is_recognized() -> None:
     program = (
-        "from discovery.api.request.client_place import HostNetworks; from discovery.system import netlink; "
+        "from discovery.api.request.client_place import HostNetworks; from discovery.base.system import netlink; "
         "networks = HostNetworks(netlink.links(), netlink.addresses(), '10.0.0.4'); "
         "print(networks.place('172.17.0.2'), networks.place('10.0.0.5'), networks.place('10.0.0.4'))"
     )

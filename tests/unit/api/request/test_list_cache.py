@@ -5,7 +5,7 @@ from __future__ import annotations
 from discovery.api.request.list_cache import build_list
 from discovery.api.schema import views
 from discovery.api.schema.codec import encode
-from discovery.model import Instance, InstanceRecord, Lease
+from discovery.base.model import Instance, InstanceRecord, Lease
 
 
 def test_template_is_filled_with_leases_and_revision() -> None:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from discovery.reserved_keys.agents import AgentInfo
+from discovery.base.reserved_keys.agents import AgentInfo
 from harness.api.server import serving
 
 

@@ -4,7 +4,7 @@ import asyncio
 from unittest.mock import Mock
 
 from discovery.api.request import quorum
-from discovery.errors import Unavailable
+from discovery.base.errors import Unavailable
 
 
 class Reader:

@@ -9,12 +9,12 @@ from typing import Any
 
 import pytest
 
-from discovery import limits
 from discovery.api.handlers import instances as handlers
 from discovery.api.request import coalescing
 from discovery.api.request.coalescing import ResponseReady
-from discovery.command import Put, Register
-from discovery.model import Instance
+from discovery.base import limits
+from discovery.base.command import Put, Register
+from discovery.base.model import Instance
 from harness.waiting import until
 
 WEB = "/api/v1/namespaces/default/services/web"

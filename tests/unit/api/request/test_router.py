@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from discovery.api import integrations
-from discovery.api.consul.routes import ROUTES as CONSUL_ROUTES
 from discovery.api.request.router import Endpoint, Route, Router
 from discovery.api.routes import ROUTES
-from discovery.errors import InvalidInput
+from discovery.base.errors import InvalidInput
+from discovery.integrations.consul.routes import ROUTES as CONSUL_ROUTES
 
 ROUTER = Router(ROUTES)
 

@@ -11,9 +11,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery import limits
 from discovery.api.schema import codec
-from discovery.errors import InvalidInput
+from discovery.base import limits
+from discovery.base.errors import InvalidInput
 
 VALUES = st.recursive(
     st.none()

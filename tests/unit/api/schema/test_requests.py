@@ -9,8 +9,8 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from discovery.api.schema import codec, requests
-from discovery.errors import InvalidInput
-from discovery.reserved_keys.agents import Caller
+from discovery.base.errors import InvalidInput
+from discovery.base.reserved_keys.agents import Caller
 
 PORTS = st.dictionaries(st.sampled_from(["http", "HTTP", "a:b", "9", "grpc"]), st.sampled_from([0, 1, 80, 80.0, 70000]))
 ANYTHING = st.sampled_from([None, True, 0, 1, -1, 10, 10.5, 1e3, 10**30, "10s", "a", "10.0.0.7", "é", [], ["v1"], {}])

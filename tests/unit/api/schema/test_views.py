@@ -9,8 +9,8 @@ import pytest
 
 from discovery.api.schema import views
 from discovery.api.schema.codec import encode
+from discovery.base.model import Event, Instance, InstanceRecord, KeyRecord, Lease, Port
 from discovery.dns.protocol import name
-from discovery.model import Event, Instance, InstanceRecord, KeyRecord, Lease, Port
 
 SPEC = Instance(
     "default",

@@ -13,27 +13,27 @@ from typing import Any
 import msgspec
 import pytest
 
-from discovery import feature_levels, limits
 from discovery.api.edge.forwarder import Link
 from discovery.api.edge.upstream import Upstream
 from discovery.api.handlers import feed
 from discovery.api.watch import edge_feed, manager
 from discovery.api.watch.pacing import Pacer
 from discovery.api.watch.watcher import Watcher
-from discovery.command import Meta, Put, PutToken, StartHistory, encode
-from discovery.edge import feed_client
-from discovery.edge.feed_client import FeedClient
-from discovery.edge.replica import Replica
-from discovery.edge.state_file import StateFile
-from discovery.errors import ConfigError, NotApplied
-from discovery.feed import edge_frames
-from discovery.feed.frames import FeedError, Splitter
-from discovery.feed.server import FeedHub
-from discovery.model import Token
-from discovery.reserved_keys.agents import NEW_CLUSTER, SETTINGS_KEY
-from discovery.security import tokens
-from discovery.store import Store
-from discovery.store.recovery import with_new_history
+from discovery.base import feature_levels, limits
+from discovery.base.command import Meta, Put, PutToken, StartHistory, encode
+from discovery.base.credentials import tokens
+from discovery.base.errors import ConfigError, NotApplied
+from discovery.base.model import Token
+from discovery.base.reserved_keys.agents import NEW_CLUSTER, SETTINGS_KEY
+from discovery.cluster.feed import edge_frames
+from discovery.cluster.feed.frames import FeedError, Splitter
+from discovery.cluster.feed.server import FeedHub
+from discovery.cluster.store import Store
+from discovery.cluster.store.recovery import with_new_history
+from discovery.daemon.edge import feed_client
+from discovery.daemon.edge.feed_client import FeedClient
+from discovery.daemon.edge.replica import Replica
+from discovery.daemon.edge.state_file import StateFile
 from harness.api.registry import MemoryRegistry
 from harness.api.server import serving
 from harness.waiting import until

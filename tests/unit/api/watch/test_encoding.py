@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 
 from discovery.api.watch import encoding
 from discovery.api.watch.encoding import ChangeEncoder, Chunk, Format
-from discovery.model import Change, ChangeSet, Instance, InstanceRecord, KeyRecord, Lease, Service, ServiceRecord
-from discovery.registry.topics import Topic
+from discovery.base.model import Change, ChangeSet, Instance, InstanceRecord, KeyRecord, Lease, Service, ServiceRecord
+from discovery.cluster.registry.topics import Topic
 
 NAMES = st.sampled_from(["a", "b"])
 KEYS = st.sampled_from(["k", "k/1", "k/2", "z"])

@@ -15,9 +15,9 @@ from discovery.api.watch import edge_feed, manager, pacing
 from discovery.api.watch.encoding import CHUNK_BYTES, Format
 from discovery.api.watch.manager import WatchManager
 from discovery.api.watch.pacing import Pacer
-from discovery.command import Put
-from discovery.feed import edge_frames
-from discovery.registry import topics
+from discovery.base.command import Put
+from discovery.cluster.feed import edge_frames
+from discovery.cluster.registry import topics
 from harness.bench.arrivals import Arrivals
 from harness.waiting import until
 

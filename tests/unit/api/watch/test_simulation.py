@@ -14,17 +14,17 @@ from typing import Any
 
 import pytest
 
-from discovery import limits
 from discovery.api.http import read_budget
 from discovery.api.watch import encoding, initial_state, manager, watcher
 from discovery.api.watch.encoding import Format
 from discovery.api.watch.manager import WatchManager
-from discovery.command import Command, Delete, Deregister, Meta, Put, Register, StartHistory, Txn, encode
-from discovery.model import Instance
-from discovery.registry import topics
-from discovery.registry.topics import Topic
-from discovery.registry.waiters import ChangeNotifier
-from discovery.store import Store
+from discovery.base import limits
+from discovery.base.command import Command, Delete, Deregister, Meta, Put, Register, StartHistory, Txn, encode
+from discovery.base.model import Instance
+from discovery.cluster.registry import topics
+from discovery.cluster.registry.topics import Topic
+from discovery.cluster.registry.waiters import ChangeNotifier
+from discovery.cluster.store import Store
 from harness.checkers.watches import ResourceId, WatchChecker, resource_id
 from harness.scale import scaled
 

@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from discovery import limits
 from discovery.api.watch import manager
-from discovery.command import Put
+from discovery.base import limits
+from discovery.base.command import Put
 from harness.waiting import until
 
 VALUE = bytes(150_000)

@@ -6,10 +6,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery.access import acl
-from discovery.access.acl import EVERYTHING, Access, AccessTarget, parse_rule
-from discovery.errors import Forbidden, Unauthorized
-from discovery.model import Instance
+from discovery.base.access import acl
+from discovery.base.access.acl import EVERYTHING, Access, AccessTarget, parse_rule
+from discovery.base.errors import Forbidden, Unauthorized
+from discovery.base.model import Instance
 
 LABEL = st.from_regex(r"[a-z]([a-z-]{0,4}[a-z])?", fullmatch=True)
 

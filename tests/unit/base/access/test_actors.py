@@ -2,8 +2,8 @@
 
 import pytest
 
-from discovery.access import actors
-from discovery.access.actors import Origin
+from discovery.base.access import actors
+from discovery.base.access.actors import Origin
 
 
 @pytest.mark.parametrize(

@@ -5,9 +5,9 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery import model
-from discovery.access import host_tokens
-from discovery.access.host_tokens import EDGE_RULES, NODE_RULES
+from discovery.base import model
+from discovery.base.access import host_tokens
+from discovery.base.access.host_tokens import EDGE_RULES, NODE_RULES
 
 IDS = st.sets(st.from_regex(r"[a-z]([a-z0-9-]{0,40}[a-z0-9])?", fullmatch=True), min_size=1, max_size=4)
 

@@ -8,9 +8,9 @@ import time
 import pytest
 from msgspec.structs import replace
 
-from discovery.access import join_token
-from discovery.access.join_token import JoinToken
-from discovery.errors import InvalidInput
+from discovery.base.access import join_token
+from discovery.base.access.join_token import JoinToken
+from discovery.base.errors import InvalidInput
 from discovery.security import ca
 
 TOKEN = JoinToken("edge", ("https://10.0.0.1:8500", "https://[fd00::1]:8500"), "ab" * 32, "join-1.s3cr3t", 1234)

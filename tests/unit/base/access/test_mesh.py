@@ -2,7 +2,7 @@
 
 import pytest
 
-from discovery.access import mesh
+from discovery.base.access import mesh
 
 
 @pytest.mark.parametrize(

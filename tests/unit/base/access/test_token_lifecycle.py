@@ -7,11 +7,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from discovery import limits
-from discovery.access import join_token
-from discovery.access import token_lifecycle as lifecycle
-from discovery.errors import Conflict
-from discovery.model import Token
+from discovery.base import limits
+from discovery.base.access import join_token
+from discovery.base.access import token_lifecycle as lifecycle
+from discovery.base.errors import Conflict
+from discovery.base.model import Token
 
 HOUR = 3_600_000
 DAY = 24 * HOUR

@@ -4,8 +4,8 @@ import hashlib
 
 import pytest
 
-from discovery.access import trust
-from discovery.access.trust import Bundle
+from discovery.base.access import trust
+from discovery.base.access.trust import Bundle
 
 OLD, NEW, OWN = (f"-----BEGIN CERTIFICATE-----\n{letter * 4}\n-----END CERTIFICATE-----\n" for letter in "ABC")
 

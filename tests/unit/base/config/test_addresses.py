@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from discovery.config.loader import load
-from discovery.errors import ConfigError
+from discovery.base.config.loader import load
+from discovery.base.errors import ConfigError
 
 
 def external_url(text):

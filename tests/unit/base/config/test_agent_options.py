@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from discovery.agent.proofs import Proofs
-from discovery.agent.record_file import RecordFile
-from discovery.config.loader import load
-from discovery.errors import ConfigError
-from discovery.store import Store
+from discovery.base.config.loader import load
+from discovery.base.errors import ConfigError
+from discovery.cluster.store import Store
+from discovery.host.agent.proofs import Proofs
+from discovery.host.agent.record_file import RecordFile
 from discovery.supervisor.launch import dns_settings
 
 

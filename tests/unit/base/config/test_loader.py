@@ -9,11 +9,11 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from discovery.config import addresses, loader, validation
-from discovery.errors import ConfigError
-from discovery.security.server_tls import TlsFiles
-from discovery.syntax import inputs
-from discovery.system import cpus
+from discovery.base.config import addresses, loader, validation
+from discovery.base.credentials.server_tls import TlsFiles
+from discovery.base.errors import ConfigError
+from discovery.base.syntax import inputs
+from discovery.base.system import cpus
 from harness.cluster.certificates import Authority
 
 SECRET = "0123456789abcdef"

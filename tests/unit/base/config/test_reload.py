@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from discovery.config import loader
-from discovery.config.reload import RELOADABLE, compare
-from discovery.config.schema import BY_KEY
+from discovery.base.config import loader
+from discovery.base.config.reload import RELOADABLE, compare
+from discovery.base.config.schema import BY_KEY
 
 BEFORE = loader.load(None, {}, {"id": "n1"})
 

@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
+from discovery.base.config import cluster_secret, loader, upstreams
+from discovery.base.config.schema import BY_KEY, OPTIONS, value_of
+from discovery.base.errors import ConfigError
+from discovery.base.system import log
 from discovery.cli.daemon import serve
-from discovery.config import cluster_secret, loader, upstreams
-from discovery.config.schema import BY_KEY, OPTIONS, value_of
-from discovery.errors import ConfigError
-from discovery.system import log
 
 SECRET = b"0123456789abcdef"
 BOM = b"\xef\xbb\xbf"

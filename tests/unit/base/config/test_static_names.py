@@ -14,14 +14,14 @@ import dns.rdataclass
 import dns.zone
 import pytest
 
-from discovery import limits
-from discovery.config import loader, record_files, static_names
+from discovery.base import limits
+from discovery.base.config import loader, record_files, static_names
+from discovery.base.errors import ConfigError
+from discovery.base.naming import static_records
+from discovery.base.naming.static_records import StaticRecords
+from discovery.base.system.user_files import InvalidFile
 from discovery.dns.protocol import presentation
 from discovery.dns.zone.origin import key_of
-from discovery.errors import ConfigError
-from discovery.naming import static_records
-from discovery.naming.static_records import StaticRecords
-from discovery.system.user_files import InvalidFile
 from harness.cluster.requirements import require_tool
 from harness.fakes.static_names import load_static
 

@@ -10,8 +10,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from discovery.security import cert_reloader, server_tls
-from discovery.security.cert_reloader import CertReloader
+from discovery.base.credentials import cert_reloader, server_tls
+from discovery.base.credentials.cert_reloader import CertReloader
 from harness.cluster.certificates import Authority
 from harness.waiting import until
 
@@ -25,7 +25,7 @@ def authority(tmp_path):
 
 @pytest.fixture(autouse=True)
 def _log(caplog):
-    caplog.set_level(logging.INFO, "discovery.security.cert_reloader")
+    caplog.set_level(logging.INFO, "discovery.base.credentials.cert_reloader")
 
 
 class FakeWallClock:

@@ -10,7 +10,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from discovery.security import server_tls
+from discovery.base.credentials import server_tls
 
 NOW = int(time.time())
 DAY_S = 86_400

@@ -15,13 +15,14 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
+from discovery.base.credentials import client_tls
 from discovery.cli.root import group
-from discovery.cli.sync.common import SourceOptions
 from discovery.client import AsyncClient, Client, Unavailable, async_http, http, operations, profile
-from discovery.edge.feed_client import FeedClient
-from discovery.edge.replica import Replica
-from discovery.feed.server import FeedHub
-from discovery.security import ca, client_tls
+from discovery.cluster.feed.server import FeedHub
+from discovery.daemon.edge.feed_client import FeedClient
+from discovery.daemon.edge.replica import Replica
+from discovery.integrations.syncs.commands.common import SourceOptions
+from discovery.security import ca
 from harness.cluster.certificates import Authority
 from harness.fakes import http_server
 from harness.waiting import until

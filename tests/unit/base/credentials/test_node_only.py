@@ -11,11 +11,12 @@ from pathlib import Path
 import pytest
 
 from discovery.api.http import tls
+from discovery.base.credentials import client_tls, server_tls
+from discovery.base.errors import InvalidInput
 from discovery.cli.setup import remote
-from discovery.errors import InvalidInput
-from discovery.raft.transport.handshake import Refused
-from discovery.raft.transport.tls import TlsStream
-from discovery.security import ca, client_tls, server_tls
+from discovery.cluster.raft.transport.handshake import Refused
+from discovery.cluster.raft.transport.tls import TlsStream
+from discovery.security import ca
 from harness.cluster.certificates import Authority
 
 HOST = "web.default.svc.cluster.local"

@@ -8,14 +8,15 @@ from pathlib import Path
 
 import pytest
 
-from discovery.errors import InvalidInput
-from discovery.security import ca, client_tls, server_tls
-from discovery.security.cert_reloader import CertReloader
+from discovery.base.credentials import client_tls, server_tls
+from discovery.base.credentials.cert_reloader import CertReloader
+from discovery.base.credentials.renewal_plan import Request
+from discovery.base.credentials.renewal_scheduler import Renewer
+from discovery.base.credentials.server_tls import TlsFiles
+from discovery.base.errors import InvalidInput
+from discovery.security import ca
 from discovery.security.identity import FormerCa
 from discovery.security.renew import renew
-from discovery.security.renewal_plan import Request
-from discovery.security.renewal_scheduler import Renewer
-from discovery.security.server_tls import TlsFiles
 
 LIFETIME_S = 7200
 

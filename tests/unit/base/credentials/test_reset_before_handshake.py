@@ -10,7 +10,7 @@ import struct
 
 import pytest
 
-from discovery.security import node_only
+from discovery.base.credentials import node_only
 
 
 def test_socket_is_closed_while_the_error_is_still_held():

@@ -8,7 +8,7 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from discovery.security.rotation_plan import Report, Rotation, being_replaced, decide
+from discovery.base.credentials.rotation_plan import Report, Rotation, being_replaced, decide
 from harness.scale import scaled
 
 

@@ -11,9 +11,10 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
-from discovery.errors import InvalidInput
-from discovery.security import ca, server_tls
-from discovery.security.server_tls import InvalidCertificate, TlsFiles
+from discovery.base.credentials import server_tls
+from discovery.base.credentials.server_tls import InvalidCertificate, TlsFiles
+from discovery.base.errors import InvalidInput
+from discovery.security import ca
 from harness.cluster.certificates import Authority
 
 DAY_S = 24 * 3600

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.security.tsig_keyfile import InvalidKeyFile, Key, load, parse
+from discovery.base.credentials.tsig_keyfile import InvalidKeyFile, Key, load, parse
 
 SECRET = bytes(range(32))
 TEXT = base64.b64encode(SECRET).decode()

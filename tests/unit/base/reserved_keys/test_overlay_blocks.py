@@ -6,9 +6,9 @@ import random
 
 import pytest
 
-from discovery.errors import Conflict
-from discovery.limits import OVERLAY_QUARANTINE_S
-from discovery.reserved_keys.overlay_blocks import DEFAULT_RANGE, Holder, Table, claim, is_range, vacate
+from discovery.base.errors import Conflict
+from discovery.base.limits import OVERLAY_QUARANTINE_S
+from discovery.base.reserved_keys.overlay_blocks import DEFAULT_RANGE, Holder, Table, claim, is_range, vacate
 
 
 class Cluster:

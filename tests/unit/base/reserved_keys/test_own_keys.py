@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from discovery.reserved_keys import consul_names, own_keys
+from discovery.base.reserved_keys import catalog_names, own_keys
 from harness.dev.tree import ROOT
 
 PREFIXES = {entry.prefix for entry in own_keys.TABLE}
@@ -16,8 +16,8 @@ def test_table_has_every_key_that_the_source_defines() -> None:
     constant = re.compile(r'^\w+: Final = "((?:consul|drill)/[\w-]+/?)"', re.MULTILINE)
     files = [path for package in ("discovery", "api", "dns") for path in (ROOT / package).rglob("*.py")]
     defined = {key for path in files for key in constant.findall(path.read_text())}
-    assert consul_names.SESSIONS in defined
-    assert {key for key in defined if not {key, f"{key}/"} & PREFIXES} == {consul_names.KV}
+    assert catalog_names.SESSIONS in defined
+    assert {key for key in defined if not {key, f"{key}/"} & PREFIXES} == {catalog_names.KV}
 
 
 @pytest.mark.parametrize("entry", own_keys.TABLE, ids=lambda entry: entry.prefix)

@@ -2,10 +2,10 @@
 
 import pytest
 
-from discovery import limits
-from discovery.errors import Conflict
-from discovery.reserved_keys import overlay_blocks, service_addresses
-from discovery.reserved_keys.overlay_blocks import Holder, Table
+from discovery.base import limits
+from discovery.base.errors import Conflict
+from discovery.base.reserved_keys import overlay_blocks, service_addresses
+from discovery.base.reserved_keys.overlay_blocks import Holder, Table
 
 RANGE = "10.210.0.0/16"
 SMALL = "10.210.0.0/22"  # one block for services

@@ -6,9 +6,9 @@ import textwrap
 
 import pytest
 
-from discovery.access import join_token
-from discovery.errors import InvalidInput
-from discovery.reserved_keys import sync_tokens
+from discovery.base.access import join_token
+from discovery.base.errors import InvalidInput
+from discovery.base.reserved_keys import sync_tokens
 
 TOKEN = join_token.JoinToken("login", ("https://127.0.0.1:8500",), "0" * 64, "sync-blue.secret")
 TEXT = join_token.encode(TOKEN)

@@ -6,7 +6,7 @@ import math
 
 import pytest
 
-from discovery.retry.backoff import retry_delay_s
+from discovery.base.retry.backoff import retry_delay_s
 
 
 def test_delay_doubles_up_to_maximum():

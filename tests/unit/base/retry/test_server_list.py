@@ -6,10 +6,10 @@ import random
 
 import pytest
 
-from discovery import limits
-from discovery.retry import server_list
-from discovery.retry.server_list import FORMER_AFTER_S, RETURN_S, SPARE_AFTER_S, InvalidServer, ServerList, usable
-from discovery.store.apply import restore
+from discovery.base import limits
+from discovery.base.retry import server_list
+from discovery.base.retry.server_list import FORMER_AFTER_S, RETURN_S, SPARE_AFTER_S, InvalidServer, ServerList, usable
+from discovery.cluster.store.apply import restore
 from harness.scale import scaled
 
 FRONT = "https://lb:443"

@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from discovery import model
-from discovery.syntax import inputs
+from discovery.base import model
+from discovery.base.syntax import inputs
 
 listen = partial(inputs.listen_address, default_port=8500)
 

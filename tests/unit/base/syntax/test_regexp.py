@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from discovery.syntax.regexp import Regexp, RegexpError
+from discovery.base.syntax.regexp import Regexp, RegexpError
 
 
 def test_pattern_is_unanchored_and_returns_groups() -> None:
@@ -40,7 +40,7 @@ def test_dns_worker_starts_without_loading_library() -> None:
 def test_daemon_imports_without_library() -> None:
     code = (
         "import sys; sys.modules['re2'] = None; import discovery.api.app, discovery.dns.lookup.resolver;"
-        "from discovery.syntax.regexp import Regexp; Regexp('a')"
+        "from discovery.base.syntax.regexp import Regexp; Regexp('a')"
     )
     result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
     assert "RegexpError: regular expressions need the package google-re2" in result.stderr

@@ -6,7 +6,7 @@ import os
 
 import pytest
 
-from discovery.system import atomic_file
+from discovery.base.system import atomic_file
 
 
 def mode_of(path):

@@ -6,7 +6,7 @@ import os
 
 import pytest
 
-from discovery.system import cpus
+from discovery.base.system import cpus
 
 V1 = "30 23 0:26 {root} {mount} rw,nosuid shared:9 - cgroup cgroup rw,cpu,cpuacct\n"
 V2 = "31 23 0:27 {root} {mount} rw,nosuid - cgroup2 cgroup2 rw,nsdelegate\n"

@@ -5,7 +5,7 @@ import random
 import msgspec
 import pytest
 
-from discovery.system.differences import Difference, difference, patched
+from discovery.base.system.differences import Difference, difference, patched
 from harness.scale import scaled
 
 

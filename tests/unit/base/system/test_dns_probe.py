@@ -6,8 +6,8 @@ from concurrent.futures import ThreadPoolExecutor
 import dnslib
 import pytest
 
-from discovery.system import dns_probe
-from discovery.traffic.name_servers import NameServer, of_agents, of_listeners
+from discovery.base.system import dns_probe
+from discovery.base.traffic.name_servers import NameServer, of_agents, of_listeners
 
 
 @pytest.fixture

@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from discovery.system.file_changes import EMPTIED_POLLS, SHRUNK_POLLS, ChangeDetector, Version, versions
+from discovery.base.system.file_changes import EMPTIED_POLLS, SHRUNK_POLLS, ChangeDetector, Version, versions
 
 
 def state(size, time=1):

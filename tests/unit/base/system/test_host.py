@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from discovery.system import host, netlink
+from discovery.base.system import host, netlink
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from discovery.system import libraries
+from discovery.base.system import libraries
 
 
 @pytest.mark.parametrize("value", [None, "/etc/site-ca.pem"])
@@ -25,7 +25,7 @@ def test_ca_file_is_hidden_only_from_aiohttp(monkeypatch, value):
 
 def test_msgspec_works_without_typing_extensions_which_stays_importable():
     code = """
-from discovery.system import libraries
+from discovery.base.system import libraries
 libraries.import_msgspec()
 import msgspec, sys
 print("typing_extensions" in sys.modules, msgspec.json.decode("[1]", type=tuple[int]))

@@ -8,7 +8,7 @@ import struct
 
 import pytest
 
-from discovery.system import listeners, netlink
+from discovery.base.system import listeners, netlink
 from harness.waiting import eventually
 
 LOOPBACK = ("127.0.0.1", "127.0.0.2", "::1")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import time
 
-from discovery.system.liveness import LivenessStamp, LivenessTable
+from discovery.base.system.liveness import LivenessStamp, LivenessTable
 
 
 def test_child_counts_as_silent_only_after_its_first_update() -> None:

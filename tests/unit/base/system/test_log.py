@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.system import log
+from discovery.base.system import log
 
 
 @pytest.fixture
@@ -87,7 +87,8 @@ def run_with_journal(folder: Path, *arguments: str, stderr: str = "journal") -> 
 
 
 def logging_script(format: str, statement: str) -> str:
-    return f"import logging; from discovery.system import log; log.setup({format!r}, 'debug', process='p'); {statement}"
+    imports = "import logging; from discovery.base.system import log"
+    return f"{imports}; log.setup({format!r}, 'debug', process='p'); {statement}"
 
 
 @pytest.mark.parametrize("format", ["text", "json"])

@@ -7,8 +7,8 @@ import stat
 
 import pytest
 
-from discovery import limits
-from discovery.system import log_file
+from discovery.base import limits
+from discovery.base.system import log_file
 
 
 @pytest.fixture

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from discovery.system import netlink
+from discovery.base.system import netlink
 
 ENTRY, DONE, INTERRUPTED = 16, 3, 0x10
 

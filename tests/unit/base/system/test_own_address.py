@@ -11,12 +11,12 @@ from ipaddress import ip_address, ip_network
 
 import pytest
 
-from discovery.config.loader import load, load_with_warnings
-from discovery.config.schema import BY_KEY, value_of
-from discovery.errors import ConfigError
-from discovery.syntax.inputs import InvalidValue
-from discovery.system import netlink, own_address
-from discovery.system.own_address import Candidate, NoAddress
+from discovery.base.config.loader import load, load_with_warnings
+from discovery.base.config.schema import BY_KEY, value_of
+from discovery.base.errors import ConfigError
+from discovery.base.syntax.inputs import InvalidValue
+from discovery.base.system import netlink, own_address
+from discovery.base.system.own_address import Candidate, NoAddress
 from harness.cluster.cli import run_cli
 
 HOST = [
@@ -81,7 +81,7 @@ def test_errors_list_the_addresses(text: str, message: str) -> None:
 @pytest.mark.system
 def test_alias_of_a_real_interface_is_chosen() -> None:
     program = (
-        "from discovery.system.own_address import resolve, resolve_endpoint; "
+        "from discovery.base.system.own_address import resolve, resolve_endpoint; "
         "print(resolve('v0:1'), resolve('v0'), resolve_endpoint('http://v0:1:8500'))"
     )
     script = (

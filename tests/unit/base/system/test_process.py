@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from discovery.errors import ConfigError
-from discovery.system import private_directory, process, syscalls
+from discovery.base.errors import ConfigError
+from discovery.base.system import private_directory, process, syscalls
 
 
 @pytest.mark.parametrize("release", ["5.3.18-generic", "4.19.0"])
@@ -29,7 +29,7 @@ def test_linux_5_4_or_newer_is_accepted(release: str) -> None:
 
 PARENT = """
 import os, subprocess, sys
-from discovery.system import private_directory, process
+from discovery.base.system import private_directory, process
 parent = os.getpid()
 child = subprocess.Popen(["sleep", "600"], stdout=2, preexec_fn=lambda: process.die_with_parent(parent))
 print(child.pid, flush=True)

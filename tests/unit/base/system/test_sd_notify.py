@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.system.sd_notify import Notifier
+from discovery.base.system.sd_notify import Notifier
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ import socket
 
 import pytest
 
-from discovery.system.socket_keeper import OFFER_S, Depositor, Keeper
+from discovery.base.system.socket_keeper import OFFER_S, Depositor, Keeper
 
 
 def start_worker(keeper):

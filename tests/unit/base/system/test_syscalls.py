@@ -12,7 +12,7 @@ import subprocess
 
 import pytest
 
-from discovery.system import syscalls
+from discovery.base.system import syscalls
 from harness.dev.tree import product_files, relative, text_of
 
 
@@ -56,5 +56,5 @@ async def test_repeated_calls_leave_no_garbage(freed):
 def test_product_does_not_use_names_that_depend_on_the_python_build():
     names = re.compile(r"\b(?:os\.memfd_create|os\.pidfd_open|signal\.pidfd_send_signal|select\.EPOLLEXCLUSIVE)\b")
     assert [relative(path) for path in product_files() if names.search(text_of(path))] == [
-        "discovery/system/syscalls.py"
+        "discovery/base/system/syscalls.py"
     ]

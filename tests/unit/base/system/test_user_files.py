@@ -9,19 +9,20 @@ from typing import Any
 
 import pytest
 
-from discovery.access import join_token
-from discovery.agent.files import loader as definitions
-from discovery.api.consul.protocol import request as consul_request
 from discovery.api.schema import codec
+from discovery.base.access import join_token
+from discovery.base.config import cluster_secret, loader, upstreams
+from discovery.base.credentials import client_tls, server_tls, tsig_keyfile
+from discovery.base.system import user_files
+from discovery.cli.drill import plan
 from discovery.cli.setup import join_tokens
-from discovery.cli.sync.common import login_source
 from discovery.client import profile
-from discovery.config import cluster_secret, loader, upstreams
-from discovery.containers.hooks.cni_protocol import decode_config
-from discovery.drill import plan
-from discovery.security import ca, client_tls, server_tls, tsig_keyfile
-from discovery.sync.kubernetes import kubeconfig
-from discovery.system import user_files
+from discovery.host.agent.files import loader as definitions
+from discovery.integrations.consul.protocol import request as consul_request
+from discovery.integrations.hooks.cni_protocol import decode_config
+from discovery.integrations.syncs.commands.common import login_source
+from discovery.integrations.syncs.kubernetes import kubeconfig
+from discovery.security import ca
 
 AUTHORITY = ca.new_authority("test", 1, time.time())
 NODE = ca.issue(AUTHORITY, ca.Subject("n1"), 1, time.time())

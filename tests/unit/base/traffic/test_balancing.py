@@ -6,11 +6,11 @@ from collections import Counter
 import pytest
 from msgspec.structs import replace
 
-from discovery import limits
-from discovery.model import Instance, Policy, Port, Service
-from discovery.traffic import balancing, reach, selection, selection_outcome
-from discovery.traffic.balancing import Endpoint
-from discovery.traffic.selection import Position
+from discovery.base import limits
+from discovery.base.model import Instance, Policy, Port, Service
+from discovery.base.traffic import balancing, reach, selection, selection_outcome
+from discovery.base.traffic.balancing import Endpoint
+from discovery.base.traffic.selection import Position
 from harness.fakes.container_hosts import container
 from harness.scale import scaled
 

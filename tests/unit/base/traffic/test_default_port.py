@@ -2,9 +2,9 @@
 
 import pytest
 
-from discovery import limits
-from discovery.model import Instance, Mirror, Port
-from discovery.traffic.default_port import consul_port, default_tcp_port, from_consul, pin_first
+from discovery.base import limits
+from discovery.base.model import Instance, Mirror, Port
+from discovery.base.traffic.default_port import consul_port, default_tcp_port, from_consul, pin_first
 
 HTTP = Port("http", 80)
 ADMIN = Port("admin", 81)

@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from discovery.traffic.selection import failover_order, failover_site, failover_step
+from discovery.base.traffic.selection import failover_order, failover_site, failover_step
 
 SITES = ["east", "north", "south", "west", "zulu"]
 

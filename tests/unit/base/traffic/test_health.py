@@ -4,7 +4,7 @@ import itertools
 
 import pytest
 
-from discovery.traffic import health
+from discovery.base.traffic import health
 
 CHECKS = [checks for count in range(4) for checks in itertools.product(health.CHECK_STATUSES, repeat=count)]
 

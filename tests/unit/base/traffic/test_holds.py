@@ -3,10 +3,10 @@
 import pytest
 from msgspec.structs import replace
 
-from discovery import limits
-from discovery.model import Instance, Mirror
-from discovery.traffic import holds
-from discovery.traffic.holds import Absence, Intent
+from discovery.base import limits
+from discovery.base.model import Instance, Mirror
+from discovery.base.traffic import holds
+from discovery.base.traffic.holds import Absence, Intent
 
 WEB = Instance("default", "web", "a", ("10.0.0.1", "10.1.0.1"), weight=3)
 

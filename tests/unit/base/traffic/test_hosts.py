@@ -3,9 +3,9 @@
 import pytest
 from msgspec.structs import replace
 
-from discovery import limits
-from discovery.model import Check, Checks, InstanceRecord
-from discovery.traffic.hosts import Host, HostNetwork, Hosts, SubnetRoute, record_seen_from, with_addresses
+from discovery.base import limits
+from discovery.base.model import Check, Checks, InstanceRecord
+from discovery.base.traffic.hosts import Host, HostNetwork, Hosts, SubnetRoute, record_seen_from, with_addresses
 from harness.fakes.container_hosts import DOCKER, container, host
 
 

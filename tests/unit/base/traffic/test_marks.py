@@ -3,8 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
-from discovery.model import OWN_SERVICE, Instance, Mirror, Port, Service
-from discovery.traffic import marks
+from discovery.base.model import OWN_SERVICE, Instance, Mirror, Port, Service
+from discovery.base.traffic import marks
 
 WEB = Instance("default", "web", "a", ("10.0.0.1",))
 BOTH = ("host", "port")

@@ -2,7 +2,7 @@
 
 import pytest
 
-from discovery.traffic.name_servers import NameServer, of_agents, of_listeners
+from discovery.base.traffic.name_servers import NameServer, of_agents, of_listeners
 
 
 def agent(addresses, *servers):

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from discovery import limits
-from discovery.traffic import nat
-from discovery.traffic.hosts import HostNetwork
+from discovery.base import limits
+from discovery.base.traffic import nat
+from discovery.base.traffic.hosts import HostNetwork
 
 OWN = "192.168.1.2"
 GATEWAY = "10.0.0.9"

@@ -7,8 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from discovery.traffic import reach
-from discovery.traffic.hosts import Host, HostNetwork, Hosts, SubnetRoute, seen_from
+from discovery.base.traffic import reach
+from discovery.base.traffic.hosts import Host, HostNetwork, Hosts, SubnetRoute, seen_from
 from harness.fakes.container_hosts import DOCKER, container, host
 
 WEB = container("a", "h1", "172.17.0.2")

@@ -2,7 +2,7 @@
 
 import pytest
 
-from discovery.traffic import removals
+from discovery.base.traffic import removals
 
 
 @pytest.mark.parametrize(

@@ -4,8 +4,8 @@ import random
 
 import pytest
 
-from discovery.model import Instance, Policy
-from discovery.traffic.selection import TIERS, Position, decide, effective_weights, profile, select
+from discovery.base.model import Instance, Policy
+from discovery.base.traffic.selection import TIERS, Position, decide, effective_weights, profile, select
 
 HERE = Position("h1", "eu/a")
 CANARY = (("v1", 9000), ("v2", 1000))

@@ -5,9 +5,9 @@ from collections import Counter
 
 import pytest
 
-from discovery.model import Instance, Policy
-from discovery.traffic.selection import TIERS, Position, profile, select
-from discovery.traffic.selection_outcome import outcomes
+from discovery.base.model import Instance, Policy
+from discovery.base.traffic.selection import TIERS, Position, profile, select
+from discovery.base.traffic.selection_outcome import outcomes
 
 HERE = Position("h1", "eu/a")
 

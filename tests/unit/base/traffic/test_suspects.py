@@ -7,9 +7,9 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from discovery.model import Instance, Policy
-from discovery.traffic.selection import KEEP_ALL_PPM, TIERS, Position, profile, select
-from discovery.traffic.selection_outcome import outcomes
+from discovery.base.model import Instance, Policy
+from discovery.base.traffic.selection import KEEP_ALL_PPM, TIERS, Position, profile, select
+from discovery.base.traffic.selection_outcome import outcomes
 
 HERE = Position("h1", "eu/a")
 

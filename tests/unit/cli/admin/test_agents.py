@@ -4,10 +4,10 @@ import json
 
 import pytest
 
-from discovery.access import host_tokens
-from discovery.explain.cluster.diagnosis import diagnose
-from discovery.explain.cluster.facts import ClusterFacts, NodeReport
-from discovery.feature_levels import LEVEL
+from discovery.base.access import host_tokens
+from discovery.base.feature_levels import LEVEL
+from discovery.cli.explain.cluster.diagnosis import diagnose
+from discovery.cli.explain.cluster.facts import ClusterFacts, NodeReport
 
 MEMBER = {
     "id": "n1",

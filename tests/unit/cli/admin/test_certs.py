@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
+from discovery.base.credentials import server_tls
 from discovery.cli.root import group
-from discovery.security import server_tls
 from harness.cluster.certificates import Authority
 
 
@@ -150,7 +150,9 @@ def test_invalid_files_are_named(issued: Path, tmp_path: Path) -> None:
 
 
 def test_other_commands_do_not_import_cryptography() -> None:
-    code = "import sys, discovery.cli.root, discovery.node.main; list(discovery.cli.root.group.commands.values())\n"
+    code = (
+        "import sys, discovery.cli.root, discovery.daemon.node.main; list(discovery.cli.root.group.commands.values())\n"
+    )
     code += "sys.exit('cryptography' in sys.modules)"
     assert subprocess.run([sys.executable, "-P", "-c", code], timeout=60).returncode == 0
 

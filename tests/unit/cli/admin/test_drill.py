@@ -13,9 +13,9 @@ import click
 import pytest
 
 from discovery.cli.admin import drill
-from discovery.drill import runner
-from discovery.drill.cluster import TargetCluster
-from discovery.drill.scenarios import SCENARIOS
+from discovery.cli.drill import runner
+from discovery.cli.drill.cluster import TargetCluster
+from discovery.cli.drill.scenarios import SCENARIOS
 
 Progress = Callable[[str], None]
 SIGNALS = (signal.SIGHUP, signal.SIGQUIT, signal.SIGTERM, signal.SIGINT)

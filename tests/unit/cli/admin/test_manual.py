@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
+from discovery.base.config import loader
+from discovery.base.config.schema import OPTIONS
 from discovery.cli.root import group
-from discovery.config import loader
-from discovery.config.schema import OPTIONS
 
 pytestmark = pytest.mark.quick
 

@@ -12,12 +12,12 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner, Result
 
+from discovery.base.errors import ConfigError
 from discovery.cli.root import group
-from discovery.errors import ConfigError
-from discovery.node import live_recovery
-from discovery.raft.recovery import open_survivor
-from discovery.raft.storage.data_dir import DataDirectory, check_directory, stored_identity
-from discovery.raft.storage.disk import RealDisk
+from discovery.cluster.raft.recovery import open_survivor
+from discovery.cluster.raft.storage.data_dir import DataDirectory, check_directory, stored_identity
+from discovery.cluster.raft.storage.disk import RealDisk
+from discovery.daemon.node import live_recovery
 
 ORIGINAL = Path(__file__).parents[3] / "data/before-members/node"
 

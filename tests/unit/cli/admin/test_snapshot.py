@@ -12,11 +12,11 @@ from typing import Any
 
 import pytest
 
-from discovery import limits
+from discovery.base import limits
+from discovery.base.command import Meta, Put, StartHistory, encode
 from discovery.cli.admin.snapshot import save
-from discovery.command import Meta, Put, StartHistory, encode
-from discovery.store import Store
-from discovery.store.snapshot import backup
+from discovery.cluster.store import Store
+from discovery.cluster.store.snapshot import backup
 
 Cli = Any
 RESTORED = {"revision": 10 + 2**30, "history": "h2", "undo": "h0", "from": {"revision": 10, "history": "h1"}}

@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 from click.testing import CliRunner, Result
 
+from discovery.base.feature_levels import LEVEL, REMEDY
+from discovery.base.traffic import marks
 from discovery.cli.admin import status
 from discovery.cli.root import group
-from discovery.feature_levels import LEVEL, REMEDY
-from discovery.traffic import marks
 from harness.fakes import http_server
 
 METRICS = b"""# TYPE discovery_dns_stale gauge

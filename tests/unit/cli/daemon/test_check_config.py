@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 from click.testing import CliRunner, Result
 
+from discovery.base.syntax.inputs import LISTEN_RULE
 from discovery.cli.root import group
-from discovery.raft.storage.data_dir import DataDirectory
-from discovery.syntax.inputs import LISTEN_RULE
+from discovery.cluster.raft.storage.data_dir import DataDirectory
 from harness.cluster.certificates import Authority, options
 
 INVALID = """

@@ -1,8 +1,8 @@
 """The ports that `discovery upgrade` lists before it leaves the previous release."""
 
+from discovery.base.traffic.projects import CallerGroup, Opening, PrivateContainer
+from discovery.base.traffic.reach import CLUSTER_PORTS
 from discovery.cli.daemon.upgrade_losses import closing_ports
-from discovery.traffic.projects import CallerGroup, Opening, PrivateContainer
-from discovery.traffic.reach import CLUSTER_PORTS
 
 
 def meta(service, **access):

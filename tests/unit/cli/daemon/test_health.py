@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner, Result
 
+from discovery.base.errors import NotFound, Unavailable
 from discovery.cli.daemon import health, health_target
 from discovery.cli.root import group
 from discovery.client.http import Response, Unreachable
-from discovery.errors import NotFound, Unavailable
 from discovery.supervisor import upgrade_status
 
 DAEMON = upgrade_status.Daemon(1, Path("/tmp/feed"), 2, "http://127.0.0.1:8500")

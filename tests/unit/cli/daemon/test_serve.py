@@ -8,9 +8,9 @@ import msgspec
 import pytest
 from click.testing import CliRunner, Result
 
+from discovery.base.config.loader import Config
+from discovery.base.config.schema import OPTIONS
 from discovery.cli.root import group
-from discovery.config.loader import Config
-from discovery.config.schema import OPTIONS
 from discovery.supervisor import read_config, start
 from discovery.supervisor.config_reader import Sources
 

@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
+from discovery.base.errors import NotFound, RegistryError, Unavailable
 from discovery.cli.daemon.upgrade_losses import Losses
 from discovery.cli.root import group
-from discovery.errors import NotFound, RegistryError, Unavailable
 from discovery.supervisor import upgrade_status
 from discovery.supervisor.child import Child
 from discovery.supervisor.upgrade_status import Daemon, Progress, ProgressWriter

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from discovery.dev.console import LAST_LINES_MAX, Console, level_of
-from discovery.system.log import JsonFormatter, TextFormatter
+from discovery.base.system.log import JsonFormatter, TextFormatter
+from discovery.cli.dev.console import LAST_LINES_MAX, Console, level_of
 
 
 def record(level: int, formatter: type[TextFormatter | JsonFormatter] = TextFormatter) -> str:

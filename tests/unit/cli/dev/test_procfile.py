@@ -15,11 +15,11 @@ import pytest
 from click.testing import CliRunner
 
 from discovery.cli.admin.dev import dev
-from discovery.dev import cluster, greeting, procfile
-from discovery.dev.console import Console
+from discovery.cli.dev import cluster, greeting, procfile
+from discovery.cli.dev.console import Console
 from harness.waiting import eventually
 
-ROOT = Path(__file__).parents[3]
+ROOT = Path(__file__).parents[4]
 
 
 def test_parse_returns_commands_by_name(monkeypatch: pytest.MonkeyPatch) -> None:

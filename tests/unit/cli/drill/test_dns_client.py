@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import socket
 
-from discovery.drill.dns_client import dns_client
-from discovery.drill.report.observations import NO_ANSWER
+from discovery.cli.drill.dns_client import dns_client
+from discovery.cli.drill.report.observations import NO_ANSWER
 
 NAME = "web.default.svc.cluster.local"
 QUERIES = 200  # few enough to fit in a default socket buffer

@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from discovery.drill.expiry_workload import ExpiringGroup, watch_removal
+from discovery.cli.drill.expiry_workload import ExpiringGroup, watch_removal
 from harness.fakes.dns_upstream import Upstream
 
 MAX_ANSWERS = 10

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from discovery.drill.faults import Fault
+from discovery.cli.drill.faults import Fault
 
 NODES = ("n1", "n2", "n3")
 CONNECTED = {"members": [{"id": "n1", "alive": True, "last_contact_ms": 20}]}

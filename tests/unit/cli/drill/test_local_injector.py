@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from discovery.drill.faults import InjectionError
-from discovery.drill.local_injector import LocalInjector, ProcessTable, is_node, is_runner
+from discovery.cli.drill.faults import InjectionError
+from discovery.cli.drill.local_injector import LocalInjector, ProcessTable, is_node, is_runner
 
 RUNNER = ("/venv/bin/python", "/venv/bin/discovery", "dev")
 NODE = ("/venv/bin/python", "/venv/bin/discovery", "serve", "--id", "n1", "--http", "127.0.0.1:8500")

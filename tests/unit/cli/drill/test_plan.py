@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from discovery.drill.faults import CommandInjector, InjectionError
-from discovery.drill.plan import InvalidPlan, parse
+from discovery.cli.drill.faults import CommandInjector, InjectionError
+from discovery.cli.drill.plan import InvalidPlan, parse
 from harness.waiting import until
 
 KILL_AND_START = '[commands]\nkill = "ssh {id} kill"\nstart = "ssh {id} start"\n'

@@ -5,8 +5,8 @@ from __future__ import annotations
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
-from discovery.drill.cluster import ClusterError
-from discovery.drill.context import DrillContext
+from discovery.cli.drill.cluster import ClusterError
+from discovery.cli.drill.context import DrillContext
 
 
 async def test_node_that_stays_down_after_its_start_command_is_named():

@@ -15,13 +15,13 @@ from aiohttp.test_utils import TestServer
 from click.testing import CliRunner
 
 from discovery.cli.admin.drill import SCENARIO_NAMES, drill
-from discovery.drill import runner
-from discovery.drill.cluster import NodeAddress, TargetCluster
-from discovery.drill.plan import FaultPlan, InvalidPlan, parse
-from discovery.drill.report.evaluation import WRITE_GAP_S_GOALS
-from discovery.drill.report.model import FAILED
-from discovery.drill.runner import DrillOptions, _remove_writes, select_scenarios
-from discovery.drill.scenarios import SCENARIOS
+from discovery.cli.drill import runner
+from discovery.cli.drill.cluster import NodeAddress, TargetCluster
+from discovery.cli.drill.plan import FaultPlan, InvalidPlan, parse
+from discovery.cli.drill.report.evaluation import WRITE_GAP_S_GOALS
+from discovery.cli.drill.report.model import FAILED
+from discovery.cli.drill.runner import DrillOptions, _remove_writes, select_scenarios
+from discovery.cli.drill.scenarios import SCENARIOS
 
 KILL_ONLY = parse("[commands]\nkill = 'true'\nstart = 'true'\n")
 

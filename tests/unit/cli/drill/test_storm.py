@@ -8,8 +8,8 @@ from collections import Counter
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
-from discovery.drill.report.observations import ReadCounts
-from discovery.drill.storm import run_readers
+from discovery.cli.drill.report.observations import ReadCounts
+from discovery.cli.drill.storm import run_readers
 
 
 async def test_readers_count_each_outcome_and_honor_retry_after() -> None:

@@ -7,7 +7,7 @@ import asyncio
 import aiohttp
 import pytest
 
-from discovery.drill import workload
+from discovery.cli.drill import workload
 from harness.api.registry import MemoryRegistry
 from harness.api.server import serving
 from harness.cluster.nodes import free_port

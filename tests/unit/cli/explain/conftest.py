@@ -6,10 +6,10 @@ import json
 import msgspec
 import pytest
 
-from discovery.command import Register
+from discovery.base.command import Register
+from discovery.cluster.registry.agent_directory import AgentDirectory
 from discovery.dns.lookup.resolver import Resolver
 from discovery.dns.zone.settings import DnsSettings
-from discovery.registry.agent_directory import AgentDirectory
 from harness.api.registry import MemoryRegistry
 from harness.api.server import serving
 from harness.cluster.cli import run_cli

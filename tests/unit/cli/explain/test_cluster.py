@@ -8,13 +8,13 @@ from typing import Any
 import msgspec
 import pytest
 
-from discovery import conditions, feature_levels
-from discovery.explain.cluster.diagnosis import diagnose, summarize
-from discovery.explain.cluster.facts import ClusterFacts, Finding, NodeReport
-from discovery.explain.cluster.quorum import RECOVER_REMEDY, REMEDIES
-from discovery.registry import lost_data
-from discovery.traffic import nat
-from discovery.traffic.name_servers import NameServer
+from discovery.base import conditions, feature_levels
+from discovery.base.traffic import nat
+from discovery.base.traffic.name_servers import NameServer
+from discovery.cli.explain.cluster.diagnosis import diagnose, summarize
+from discovery.cli.explain.cluster.facts import ClusterFacts, Finding, NodeReport
+from discovery.cli.explain.cluster.quorum import RECOVER_REMEDY, REMEDIES
+from discovery.cluster.registry import lost_data
 
 NOW = 1_800_000_000.0
 DAY_S = 86_400.0

@@ -9,16 +9,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from discovery.api.schema import views
+from discovery.base.command import Put
+from discovery.base.model import Instance as Spec
+from discovery.base.model import InstanceRecord, Port
+from discovery.base.reserved_keys import service_addresses
+from discovery.base.traffic import balancing
+from discovery.base.traffic.hosts import Host, HostNetwork, SubnetRoute
+from discovery.cli.explain import collect, service_address, target
+from discovery.cli.explain.obstacles import Fleet
 from discovery.client.http import Client
 from discovery.client.instance import Instance
-from discovery.command import Put
-from discovery.explain import collect, service_address, target
-from discovery.explain.obstacles import Fleet
-from discovery.model import Instance as Spec
-from discovery.model import InstanceRecord, Port
-from discovery.reserved_keys import service_addresses
-from discovery.traffic import balancing
-from discovery.traffic.hosts import Host, HostNetwork, SubnetRoute
 from harness.fakes.container_hosts import DOCKER, container, host
 
 PODMAN = "10.88.0.0/16"

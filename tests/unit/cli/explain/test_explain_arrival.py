@@ -6,12 +6,12 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from discovery.command import Put
+from discovery.base.command import Put
+from discovery.base.reserved_keys import service_addresses
+from discovery.base.traffic import container_meta, nat
+from discovery.base.traffic.projects import CallerGroup, ContainerService, GroupAddress, PrivateContainer
+from discovery.cli.explain import collect
 from discovery.containers.model import resolvers
-from discovery.explain import collect
-from discovery.reserved_keys import service_addresses
-from discovery.traffic import container_meta, nat
-from discovery.traffic.projects import CallerGroup, ContainerService, GroupAddress, PrivateContainer
 from harness.fakes.container_hosts import DOCKER, container, host
 
 SHOP = CallerGroup("shop", ("net",))

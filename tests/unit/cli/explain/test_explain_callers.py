@@ -6,10 +6,10 @@ from unittest import mock
 
 import pytest
 
-from discovery import errors
+from discovery.base import errors
+from discovery.base.model import Instance
+from discovery.base.traffic.calls import CallerName, Tally, Update
 from discovery.cli.common import callers
-from discovery.model import Instance
-from discovery.traffic.calls import CallerName, Tally, Update
 
 
 @pytest.fixture

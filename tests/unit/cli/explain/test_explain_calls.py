@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from discovery.cli.explain import target
+from discovery.cli.explain.diagnosis import diagnose
+from discovery.cli.explain.facts import Facts, Gap
 from discovery.cli.services import explain_text
-from discovery.explain import target
-from discovery.explain.diagnosis import diagnose
-from discovery.explain.facts import Facts, Gap
 
 API = "api.default.svc.cluster.local"
 WEB = "default/web"

@@ -9,15 +9,15 @@ from dataclasses import replace
 
 import pytest
 
+from discovery.base.model import STATUSES
+from discovery.base.syntax import resolv_conf
+from discovery.base.system import netlink
+from discovery.base.traffic import marks
+from discovery.cli.explain import collect, instances, target
+from discovery.cli.explain.diagnosis import diagnose
+from discovery.cli.explain.facts import Facts, Gap, Host, Lookup
+from discovery.cli.explain.instances import why
 from discovery.cli.services import explain_text
-from discovery.explain import collect, instances, target
-from discovery.explain.diagnosis import diagnose
-from discovery.explain.facts import Facts, Gap, Host, Lookup
-from discovery.explain.instances import why
-from discovery.model import STATUSES
-from discovery.syntax import resolv_conf
-from discovery.system import netlink
-from discovery.traffic import marks
 
 ZONE = "cluster.local"
 WEB = f"web.default.svc.{ZONE}"

@@ -7,13 +7,13 @@ from types import SimpleNamespace
 
 import pytest
 
+from discovery.base.model import Policy
+from discovery.base.traffic.selection import Position, profile, select
+from discovery.base.traffic.selection_outcome import outcomes
+from discovery.cli.explain import instances, policy, target
+from discovery.cli.explain.diagnosis import diagnose
+from discovery.cli.explain.facts import Facts, Host, Lookup
 from discovery.cli.services import explain_text
-from discovery.explain import instances, policy, target
-from discovery.explain.diagnosis import diagnose
-from discovery.explain.facts import Facts, Host, Lookup
-from discovery.model import Policy
-from discovery.traffic.selection import Position, profile, select
-from discovery.traffic.selection_outcome import outcomes
 
 WEB = "web.default.svc.cluster.local"
 CONTROL = Lookup("discovery.system.svc.cluster.local.", ("10.9.9.9",))

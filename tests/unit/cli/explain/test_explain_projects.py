@@ -5,10 +5,10 @@ import shlex
 import pytest
 from msgspec.structs import replace
 
-from discovery.model import Instance, Port
-from discovery.naming.environments import namespace_in
-from discovery.traffic import reach
-from discovery.traffic.projects import INTERNAL, CallerGroup, ContainerService, PrivateContainer
+from discovery.base.model import Instance, Port
+from discovery.base.naming.environments import namespace_in
+from discovery.base.traffic import reach
+from discovery.base.traffic.projects import INTERNAL, CallerGroup, ContainerService, PrivateContainer
 from harness.fakes.container_hosts import DOCKER, container, host
 
 

@@ -7,18 +7,18 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from discovery import limits
-from discovery.command import Deregister, Put, Revoke, Stage, Switch
-from discovery.model import Instance
-from discovery.node import project_keeper
-from discovery.registry.agent_directory import AgentDirectory
-from discovery.registry.projects import Projects
-from discovery.reserved_keys import service_addresses
-from discovery.reserved_keys.agents import SETTINGS_KEY, ClusterSettings, liveness_key
-from discovery.store import Store
-from discovery.traffic import reach
-from discovery.traffic.projects import CallerGroup, ContainerService, PrivateContainer
-from discovery.traffic.roles import Project, Roles
+from discovery.base import limits
+from discovery.base.command import Deregister, Put, Revoke, Stage, Switch
+from discovery.base.model import Instance
+from discovery.base.reserved_keys import service_addresses
+from discovery.base.reserved_keys.agents import SETTINGS_KEY, ClusterSettings, liveness_key
+from discovery.base.traffic import reach
+from discovery.base.traffic.projects import CallerGroup, ContainerService, PrivateContainer
+from discovery.base.traffic.roles import Project, Roles
+from discovery.cluster.registry.agent_directory import AgentDirectory
+from discovery.cluster.registry.projects import Projects
+from discovery.cluster.store import Store
+from discovery.daemon.node import project_keeper
 from harness.fakes.container_hosts import DOCKER, host
 
 DAY_S = 86_400

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from discovery.api.schema import views
-from discovery.model import Service, ServiceRecord
+from discovery.base.model import Service, ServiceRecord
 
 RECORD = ServiceRecord(Service("default", "api", allow_from=("default/web", "ops/*")), 1, 1, 1)
 CURRENT = json.loads(json.dumps(views.service("default", "api", RECORD, (0, 0), 0, "local")))

@@ -7,9 +7,9 @@ import time
 
 import pytest
 
+from discovery.base.traffic.projects import CallerGroup, PrivateContainer
 from discovery.cli.common import callers
 from discovery.cli.services import calls
-from discovery.traffic.projects import CallerGroup, PrivateContainer
 
 NOT_FOUND = (404, {"title": "Not Found", "detail": "no such path"})
 

@@ -10,10 +10,10 @@ from unittest import mock
 
 import pytest
 
-from discovery import feature_levels
-from discovery.command import MarkHost
-from discovery.model import Instance, Mirror
-from discovery.traffic.calls import CallerName, Tally, Update
+from discovery.base import feature_levels
+from discovery.base.command import MarkHost
+from discovery.base.model import Instance, Mirror
+from discovery.base.traffic.calls import CallerName, Tally, Update
 from harness.api.registry import MemoryRegistry
 from harness.api.server import serving
 from harness.cluster.cli import run_cli

@@ -8,7 +8,7 @@ import random
 
 import pytest
 
-from discovery import limits
+from discovery.base import limits
 from discovery.cli.services import kv_file
 from discovery.cli.services.kv_file import Entry
 

@@ -15,9 +15,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery.checks.redaction import public_url
 from discovery.cli.services import run_check
 from discovery.cli.services.run_check import Checker, HttpCheck, Readiness, TcpCheck
+from discovery.cluster.catalog.checks.redaction import public_url
 
 PORTS = [
     {"name": "dns", "port": 53, "protocol": "udp"},

@@ -7,8 +7,8 @@ import socket
 
 import pytest
 
+from discovery.base.system.sd_notify import Notifier
 from discovery.cli.services import run_manager
-from discovery.system.sd_notify import Notifier
 
 
 @pytest.mark.parametrize(

@@ -7,8 +7,8 @@ import json
 import pytest
 
 from discovery.api.schema import views
+from discovery.base.model import Service, ServiceRecord
 from discovery.cli.services import service
-from discovery.model import Service, ServiceRecord
 
 RECORD = ServiceRecord(Service("default", "web", service_address=False), 1, 1, 1)
 OPTED_OUT = json.loads(json.dumps(views.service("default", "web", RECORD, (0, 0), 0, "local")))

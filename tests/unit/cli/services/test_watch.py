@@ -12,11 +12,11 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
+from discovery.base.reserved_keys import kv_entry
 from discovery.cli.root import group
 from discovery.client import watch
 from discovery.client.http import Client
 from discovery.client.watch import Watch, WatchRejected
-from discovery.reserved_keys import kv_entry
 
 COMPACTED = (410, {"title": "Revision compacted", "detail": "revision 3 was compacted", "status": 410})
 BUSY = (503, {"title": "Unavailable", "detail": "this node is at revision 2", "status": 503})

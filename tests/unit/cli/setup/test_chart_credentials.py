@@ -9,7 +9,7 @@ import pytest
 from discovery.cli.setup.chart import credentials
 from discovery.cli.setup.configuration import Host
 from discovery.cli.setup.layout import Layout
-from discovery.node import bootstrap
+from discovery.daemon.node import bootstrap
 
 SETTINGS = {"ca": "ca", "tokens": {"chart-operator": {"secret": "operator"}}}
 

@@ -8,18 +8,18 @@ from pathlib import Path
 
 import pytest
 
-from discovery.access import trust
+from discovery.base.access import trust
+from discovery.base.command import Meta, Register, encode
+from discovery.base.model import Instance
 from discovery.cli.setup import saved_ca
 from discovery.cli.setup.chart import restore
 from discovery.cli.setup.configuration import Cluster
 from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.layout import Layout
-from discovery.command import Meta, Register, encode
-from discovery.model import Instance
-from discovery.node import bootstrap
+from discovery.cluster.store import Store
+from discovery.cluster.store.snapshot import backup
+from discovery.daemon.node import bootstrap
 from discovery.security import ca
-from discovery.store import Store
-from discovery.store.snapshot import backup
 
 ZONE = "discovery.internal"
 OLD, NEW = (ca.new_authority(name, ca.CA_DAYS, time.time()) for name in ("old", "new"))

@@ -10,10 +10,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from discovery.base.config.schema import Config
 from discovery.cli.setup import configuration
 from discovery.cli.setup.configuration import Cluster, Host, Member
 from discovery.cli.setup.layout import Layout
-from discovery.config.schema import Config
 
 LAYOUT = Layout(Path("/etc/discovery"), Path("/var/lib/discovery"))
 CLUSTER = Cluster("", "cluster.local", "dc1", (Member("n2", "10.0.0.12:8300", "https://10.0.0.12:8500"),))

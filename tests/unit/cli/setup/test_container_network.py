@@ -7,16 +7,16 @@ from types import SimpleNamespace
 
 import pytest
 
-from discovery.access.join_token import JoinToken
+from discovery.base.access.join_token import JoinToken
+from discovery.base.conditions import Condition
+from discovery.base.config.loader import load
+from discovery.base.errors import ConfigError
+from discovery.base.traffic.projects import Opening
 from discovery.cli.setup import adoption, commands, join_tokens, overlay, steps
 from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.layout import Layout
 from discovery.cli.setup.overlay import OverlayOptions
-from discovery.conditions import Condition
-from discovery.config.loader import load
 from discovery.containers.model.selection import Sources
-from discovery.errors import ConfigError
-from discovery.traffic.projects import Opening
 from harness.cluster.cli import run_cli
 from harness.containers.samples import container
 

@@ -11,7 +11,9 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from discovery.access.join_token import JoinToken
+from discovery.base.access.join_token import JoinToken
+from discovery.base.config.loader import load
+from discovery.base.system import host
 from discovery.cli.setup import (
     containers,
     engine_setting,
@@ -24,10 +26,8 @@ from discovery.cli.setup import (
 )
 from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.layout import Layout
-from discovery.config.loader import load
 from discovery.containers.linux import activation
 from discovery.containers.model.releases import Release
-from discovery.system import host
 from harness.containers.samples import inspection
 from harness.fakes.container_engine import FakeEngine
 

@@ -10,14 +10,14 @@ from types import SimpleNamespace
 
 import pytest
 
+from discovery.base.config.schema import Config, Containers
+from discovery.base.system import host as this_host
+from discovery.base.system.user_files import InvalidFile
 from discovery.cli.setup import engine_setting, engine_survey, name_servers, programs
 from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.layout import default_layout
-from discovery.config.schema import Config, Containers
 from discovery.containers.model.container import EngineNetwork
 from discovery.containers.model.releases import Release
-from discovery.system import host as this_host
-from discovery.system.user_files import InvalidFile
 
 OWN = "10.0.0.2"
 OTHER = "10.0.0.1"

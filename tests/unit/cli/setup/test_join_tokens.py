@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from discovery.access.join_token import JoinToken
+from discovery.base.access.join_token import JoinToken
 from discovery.cli.setup.join_tokens import limitation
 
 POD = "https://discovery-0.discovery-peers.discovery.svc.cluster.local:8500"

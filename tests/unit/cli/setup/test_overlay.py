@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from discovery.access.join_token import JoinToken
+from discovery.base.access.join_token import JoinToken
+from discovery.base.config import loader
 from discovery.cli.setup import join_tokens, overlay
 from discovery.cli.setup.layout import Layout
-from discovery.config import loader
 from harness.cluster.cli import run_cli
 
 

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from discovery.access import join_token
+from discovery.base.access import join_token
 from discovery.cli.setup import remote
 from discovery.cli.setup.errors import SetupError
 from discovery.security import ca

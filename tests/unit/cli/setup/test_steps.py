@@ -10,14 +10,14 @@ from unittest.mock import Mock
 
 import pytest
 
+from discovery.base.conditions import Condition
 from discovery.cli.setup import saved_ca, steps
 from discovery.cli.setup.configuration import Cluster
 from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.layout import Layout
-from discovery.conditions import Condition
+from discovery.cluster.store import Store
+from discovery.cluster.store.snapshot import backup
 from discovery.security import ca
-from discovery.store import Store
-from discovery.store.snapshot import backup
 
 AUTHORITY, OTHER = (ca.new_authority(name, 1, time.time()) for name in ("ours", "other"))
 BARE = Cluster(AUTHORITY.cert.decode(), "", "", ca_key=AUTHORITY.key.decode())

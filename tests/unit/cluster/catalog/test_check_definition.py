@@ -9,10 +9,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from discovery.checks.http_messages import encode_request
-from discovery.consul import check_definition
-from discovery.consul.fields import ConsulError, fold_keys
-from discovery.reserved_keys.consul_records import CheckRecord
+from discovery.base.reserved_keys.catalog_records import CheckRecord
+from discovery.cluster.catalog import check_definition
+from discovery.cluster.catalog.fields import ConsulError, fold_keys
+from discovery.host.checks.http_messages import encode_request
 from harness.scale import scaled
 
 EVERY = {"Interval": "5s"}

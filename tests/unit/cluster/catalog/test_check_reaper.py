@@ -10,14 +10,14 @@ from unittest import mock
 import pytest
 from msgspec.structs import replace
 
-from discovery import errors, feature_levels
-from discovery.command import Batch, Delete, Evict, Put
-from discovery.consul import check_plan
-from discovery.consul.check_reaper import BATCH_SIZE, CheckReaper
-from discovery.consul.writer import CatalogWriter
-from discovery.registry import write_locks
-from discovery.reserved_keys import consul_names, core_keys, own_keys
-from discovery.reserved_keys.agents import liveness_key
+from discovery.base import errors, feature_levels
+from discovery.base.command import Batch, Delete, Evict, Put
+from discovery.base.reserved_keys import catalog_names, core_keys, own_keys
+from discovery.base.reserved_keys.agents import liveness_key
+from discovery.cluster.catalog import check_plan
+from discovery.cluster.catalog.check_reaper import BATCH_SIZE, CheckReaper
+from discovery.cluster.catalog.writer import CatalogWriter
+from discovery.cluster.registry import write_locks
 
 NATIVE = "/api/v1/namespaces/default/services/web/instances"
 PASS = "/v1/agent/check/pass/c"
@@ -268,7 +268,7 @@ async def test_interrupted_node_check_change_is_reconciled(
     client: Any, registry: Any, reaper: CheckReaper, removed: bool, new_term: bool
 ) -> None:
     """The request that adds or removes a node check fails before it has updated the node's services."""
-    name = consul_names.instance_id("router", "dns1")
+    name = catalog_names.instance_id("router", "dns1")
     service = {"Service": "dns", "ID": "dns1", "Port": 53}
     assert (await client.request("PUT", "/v1/catalog/register", {**ROUTER, "Service": service})).status == 200
     if removed:
@@ -410,7 +410,7 @@ async def test_atomic_registration_is_not_reconciled_again(client: Any, reaper: 
     await client.register_consul(Name="first")  # this also registers the agent
     assert await reaper.try_work()
     await add_checked(client, Status="passing")
-    assert reaper._due == {core_keys.key(consul_names.CHECKS, "web", "web-1", "c"): False}
+    assert reaper._due == {core_keys.key(catalog_names.CHECKS, "web", "web-1", "c"): False}
 
 
 async def test_new_port_is_reconciled_only_if_it_comes_from_the_native_api(client: Any, reaper: CheckReaper) -> None:
@@ -419,7 +419,7 @@ async def test_new_port_is_reconciled_only_if_it_comes_from_the_native_api(clien
     await client.register_consul(ID="web-1", Address="10.0.0.7", Port=81)
     assert not reaper._due
     await client.request("PUT", f"{NATIVE}/web-1", {"address": "10.0.0.7", "ports": {"http": 82}})
-    assert list(reaper._due) == [core_keys.key(consul_names.SERVICES, "web", "web-1")]
+    assert list(reaper._due) == [core_keys.key(catalog_names.SERVICES, "web", "web-1")]
 
 
 async def test_instance_without_its_node_is_converted_once_writes_resume(client, registry, reaper):

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from discovery import feature_levels
-from discovery.command import Put
-from discovery.node.setting_defaults import SettingDefaults
-from discovery.reserved_keys import consul_names
-from discovery.reserved_keys.agents import (
+from discovery.base import feature_levels
+from discovery.base.command import Put
+from discovery.base.reserved_keys import catalog_names
+from discovery.base.reserved_keys.agents import (
     SETTINGS_KEY,
     AgentInfo,
     Caller,
@@ -16,6 +15,7 @@ from discovery.reserved_keys.agents import (
     stored_flags,
     stored_settings,
 )
+from discovery.daemon.node.setting_defaults import SettingDefaults
 from harness.api.cluster_wide_ids import store_node_check, store_service
 from harness.api.server import serving
 
@@ -44,7 +44,7 @@ async def listed(client):
 
 
 def leftovers(registry):
-    prefixes = (consul_names.SERVICES, consul_names.SERVICE_IDS, consul_names.OWNERS, consul_names.CHECKS + "web/")
+    prefixes = (catalog_names.SERVICES, catalog_names.SERVICE_IDS, catalog_names.OWNERS, catalog_names.CHECKS + "web/")
     return [key for prefix in prefixes for key, _ in registry.store.keys(prefix)] + [*registry.store.all_instances()]
 
 

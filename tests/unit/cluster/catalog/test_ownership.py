@@ -7,8 +7,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from discovery.consul import ownership
-from discovery.consul.ownership import Action, Client, Owner
+from discovery.cluster.catalog import ownership
+from discovery.cluster.catalog.ownership import Action, Client, Owner
 
 AGENTS = ("a", "b", "c", "d")
 ORIGINS = ("10.0.0.1", "10.0.0.2", "10.0.0.3")

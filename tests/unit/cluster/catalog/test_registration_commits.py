@@ -12,12 +12,12 @@ from unittest import mock
 import msgspec
 import pytest
 
-from discovery import errors, limits
-from discovery.command import Batch, Guards, Put, PutToken
-from discovery.consul import group_commit, parsing
-from discovery.reserved_keys.agents import NEW_CLUSTER, ClusterSettings
-from discovery.security import tokens
-from discovery.store import Store
+from discovery.base import errors, limits
+from discovery.base.command import Batch, Guards, Put, PutToken
+from discovery.base.credentials import tokens
+from discovery.base.reserved_keys.agents import NEW_CLUSTER, ClusterSettings
+from discovery.cluster.catalog import group_commit, parsing
+from discovery.cluster.store import Store
 from harness.api.registry import MemoryRegistry
 from harness.api.server import serving
 from harness.scale import scaled

@@ -11,16 +11,16 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from discovery import limits
-from discovery.command import Batch, Register, Revoke
-from discovery.consul import check_plan, node_plan
-from discovery.consul.reader import CatalogReader
-from discovery.consul.writer import CatalogWriter
-from discovery.model import Instance
-from discovery.reserved_keys import consul_names, core_keys
-from discovery.reserved_keys.agents import AgentInfo, Caller, liveness_key
-from discovery.reserved_keys.consul_records import NodeRecord
-from discovery.security import tokens
+from discovery.base import limits
+from discovery.base.command import Batch, Register, Revoke
+from discovery.base.credentials import tokens
+from discovery.base.model import Instance
+from discovery.base.reserved_keys import catalog_names, core_keys
+from discovery.base.reserved_keys.agents import AgentInfo, Caller, liveness_key
+from discovery.base.reserved_keys.catalog_records import NodeRecord
+from discovery.cluster.catalog import check_plan, node_plan
+from discovery.cluster.catalog.reader import CatalogReader
+from discovery.cluster.catalog.writer import CatalogWriter
 from harness.api.cluster_wide_ids import store_service
 from harness.api.server import serving
 
@@ -40,7 +40,8 @@ async def kill(registry: Any, name: str) -> None:
     """End an agent's lease, and do what the leader does then."""
     await registry.write(Revoke(registry.store.key(liveness_key(name)).lease))
     await plan(
-        registry, lambda catalog: check_plan.expire(catalog, core_keys.key(consul_names.CHECKS, "", name, "serfHealth"))
+        registry,
+        lambda catalog: check_plan.expire(catalog, core_keys.key(catalog_names.CHECKS, "", name, "serfHealth")),
     )
 
 
@@ -218,7 +219,7 @@ async def test_id_is_not_shared_after_its_last_owner_left(hosts: Any, registry: 
         await add_checked(client, ID="unique")
     for client in (hosts.h2, hosts.h3):
         await put(client, "agent/service/deregister/unique")
-    assert not registry.store.keys(consul_names.OWNERS)
+    assert not registry.store.keys(catalog_names.OWNERS)
     await add_checked(hosts.h2, ID="unique")
     assert await put(hosts.h3, "agent/check/pass/service:unique") == 200
     assert await put(hosts.h3, "agent/service/deregister/unique") == 404
@@ -425,15 +426,15 @@ async def test_random_requests_keep_indexes_and_instances_consistent(hosts: Any,
             paths = [f"service/deregister/{id}", f"service/maintenance/{id}?enable=true", "check/pass/alive"]
             assert await put(client, f"agent/{rng.choice(paths)}") in (200, 404)
         count = {
-            prefix: len(registry.store.keys(prefix)) for prefix in (consul_names.SERVICES, consul_names.SERVICE_IDS)
+            prefix: len(registry.store.keys(prefix)) for prefix in (catalog_names.SERVICES, catalog_names.SERVICE_IDS)
         }
         assert set(count.values()) == {registry.store.totals().instances}
-        assert len(registry.store.keys(consul_names.CHECKS)) == len(registry.store.keys(consul_names.CHECK_IDS))
+        assert len(registry.store.keys(catalog_names.CHECKS)) == len(registry.store.keys(catalog_names.CHECK_IDS))
     reader = CatalogReader(registry.store, ())
     entries = [entry for label in registry.store.services("default") for entry in reader.entries_of(label)]
     for entry in entries:
         assert await put(hosts.n1, "catalog/deregister", {"Node": entry.node.name, "ServiceID": entry.id}) == 200
-    assert not registry.store.keys(consul_names.OWNERS) + registry.store.keys(consul_names.SERVICE_IDS)
+    assert not registry.store.keys(catalog_names.OWNERS) + registry.store.keys(catalog_names.SERVICE_IDS)
 
 
 # Active checks

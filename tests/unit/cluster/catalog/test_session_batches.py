@@ -5,9 +5,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from discovery.command import Evict
-from discovery.consul.check_reaper import CheckReaper
-from discovery.reserved_keys import consul_names, core_keys
+from discovery.base.command import Evict
+from discovery.base.reserved_keys import catalog_names, core_keys
+from discovery.cluster.catalog.check_reaper import CheckReaper
 
 SESSIONS = 100
 
@@ -55,15 +55,15 @@ async def commits(client, registry):
 async def test_many_sessions_end_in_a_few_commits(registry, commits):
     for _ in range(8):
         await commits()
-    assert registry.store.keys(consul_names.SESSIONS) == registry.store.keys(consul_names.LOCKS) == []
+    assert registry.store.keys(catalog_names.SESSIONS) == registry.store.keys(catalog_names.LOCKS) == []
 
 
 async def test_expired_check_does_not_wait_for_all_sessions(registry, commits):
-    while len(registry.store.keys(consul_names.SESSIONS)) == SESSIONS:
+    while len(registry.store.keys(catalog_names.SESSIONS)) == SESSIONS:
         await commits()
     expire(registry, 60_000)
     for _ in range(2):
         await commits()
-    [(_, check)] = registry.store.keys(core_keys.key(consul_names.CHECKS, "web") + "/")
+    [(_, check)] = registry.store.keys(core_keys.key(catalog_names.CHECKS, "web") + "/")
     assert b"TTL expired" in check.value
-    assert registry.store.keys(consul_names.SESSIONS)
+    assert registry.store.keys(catalog_names.SESSIONS)

@@ -13,16 +13,16 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from discovery import errors, feature_levels
-from discovery.command import Batch, Delete, Evict, Failure, Grant, Meta, Put, Txn, TxnDone, encode
-from discovery.consul import sessions as session_reaper
-from discovery.consul.check_reaper import CheckReaper
-from discovery.consul.kv_txn import Op, TxnOutcome, Verb, execute
-from discovery.consul.sessions import LOCKS_PER_BATCH, SessionInvalidator
-from discovery.reserved_keys import consul_names, kv_entry
-from discovery.reserved_keys.consul_records import SessionRecord
-from discovery.reserved_keys.consul_records import encode as encode_record
-from discovery.store import Store
+from discovery.base import errors, feature_levels
+from discovery.base.command import Batch, Delete, Evict, Failure, Grant, Meta, Put, Txn, TxnDone, encode
+from discovery.base.reserved_keys import catalog_names, kv_entry
+from discovery.base.reserved_keys.catalog_records import SessionRecord
+from discovery.base.reserved_keys.catalog_records import encode as encode_record
+from discovery.cluster.catalog import sessions as session_reaper
+from discovery.cluster.catalog.check_reaper import CheckReaper
+from discovery.cluster.catalog.sessions import LOCKS_PER_BATCH, SessionInvalidator
+from discovery.cluster.store import Store
+from discovery.integrations.consul.kv_txn import Op, TxnOutcome, Verb, execute
 from harness.api.server import serving
 from harness.scale import scaled
 
@@ -62,7 +62,7 @@ async def test_locks_of_expired_session_are_free_after_delay(client: Any, regist
     assert await put(client, "lead", f"acquire={alive}") is False
     expire(registry, 3_000)
     assert await put(client, "lead", f"acquire={alive}") is True
-    assert registry.store.keys(consul_names.locks_prefix(dead)) == []
+    assert registry.store.keys(catalog_names.locks_prefix(dead)) == []
 
 
 async def test_new_leader_releases_leftover_locks(client: Any, registry: Any) -> None:
@@ -125,7 +125,7 @@ async def test_failed_release_is_retried(client: Any, registry: Any, reaper: Che
     assert not await reaper.try_work()
     registry.failure = None
     assert await reaper.try_work()
-    assert registry.store.keys(consul_names.LOCKS) == []
+    assert registry.store.keys(catalog_names.LOCKS) == []
 
 
 @pytest.mark.parametrize("value", [b"{", b'{"key":"a/../b","session":"s"}', b'{"key":"consul/node/a","session":"s"}'])
@@ -180,7 +180,7 @@ async def test_concurrent_write_survives_lock_release(client: Any, registry: Any
     for _ in range(2):
         assert await reaper.try_work()
     assert (await client.request("GET", "/v1/kv/a?raw")).body == b"new"
-    assert registry.store.keys(consul_names.LOCKS) == []
+    assert registry.store.keys(catalog_names.LOCKS) == []
 
 
 async def test_locks_of_live_session_are_not_released(client: Any, registry: Any) -> None:
@@ -229,7 +229,7 @@ class World:
 
     async def write(self, command: Any, deleted: Set[str] = frozenset(), actor: str = "") -> Any:
         await self.pause()
-        held = [key for key in KEYS if consul_names.kv_key(key) in deleted and holder(self.store, key)]
+        held = [key for key in KEYS if catalog_names.kv_key(key) in deleted and holder(self.store, key)]
         result = self.apply(command)
         if isinstance(result, TxnDone) and result.succeeded:
             for key in held:
@@ -242,7 +242,7 @@ class World:
     def apply(self, command: Any) -> Any:
         self.index += 1
         held = {key: holder(self.store, key) for key in KEYS}
-        alive = {id for id in IDS if self.store.key(consul_names.SESSIONS + id)}
+        alive = {id for id in IDS if self.store.key(catalog_names.SESSIONS + id)}
         result = self.store.apply(encode(command), Meta(self.index, 1, self.now_ms)).result
         for key in KEYS:
             self.check_holder(key, held[key], alive)
@@ -267,14 +267,14 @@ class World:
             if deadline <= self.now_ms:
                 del self.deadlines[id]
                 if lease is not None:
-                    self.record_delays([key for key in lease.keys if key.startswith(consul_names.SESSIONS)])
+                    self.record_delays([key for key in lease.keys if key.startswith(catalog_names.SESSIONS)])
                     self.apply(Evict(1, ((id, lease.version, None),)))
 
     def record_delays(self, keys: list[str]) -> None:
         """Record the lock delay of every key that these sessions hold."""
         for key in keys:
             for name in KEYS:
-                if holder(self.store, name) == key.removeprefix(consul_names.SESSIONS):
+                if holder(self.store, name) == key.removeprefix(catalog_names.SESSIONS):
                     self.free_at[name] = self.now_ms + self.delay_ms
 
 
@@ -283,7 +283,7 @@ TTL_MS = 5_000
 
 
 def holder(store: Store, key: str) -> str:
-    record = store.key(consul_names.kv_key(key))
+    record = store.key(catalog_names.kv_key(key))
     return "" if record is None else kv_entry.read(record).session
 
 
@@ -292,7 +292,7 @@ async def open_session(world: World, id: str, behavior: Any) -> None:
     await world.write(Grant(lease, TTL_MS))
     record = SessionRecord(id, "discovery", lock_delay_ms=world.delay_ms, behavior=behavior)
     with contextlib.suppress(errors.ClientError):  # the lease expired before it was used
-        await world.write(Txn((), (Put(consul_names.SESSIONS + id, encode_record(record), lease),), ()))
+        await world.write(Txn((), (Put(catalog_names.SESSIONS + id, encode_record(record), lease),), ()))
 
 
 async def step(world: World, action: tuple[str, int, int]) -> None:
@@ -300,12 +300,12 @@ async def step(world: World, action: tuple[str, int, int]) -> None:
     id, key = IDS[session_number % len(IDS)], KEYS[key_number % len(KEYS)]
     if (
         kind == "open"
-        and world.store.key(consul_names.SESSIONS + id) is None
-        and not world.store.keys(consul_names.locks_prefix(id))
+        and world.store.key(catalog_names.SESSIONS + id) is None
+        and not world.store.keys(catalog_names.locks_prefix(id))
     ):
         await open_session(world, id, ("release", "delete")[key_number % 2])
     elif kind == "destroy":
-        if world.store.key(consul_names.SESSIONS + id) is not None:
+        if world.store.key(catalog_names.SESSIONS + id) is not None:
             await world.invalidator.end(id)
         await world.invalidator.release_locks(id)
     elif kind == "clean":
@@ -351,7 +351,7 @@ async def settle(world: World) -> None:
     for key in KEYS:
         assert not (await world.execute([Op("lock", key, session=IDS[0])])).errors
         assert holder(world.store, key) == IDS[0]
-    assert world.store.keys(consul_names.DELAYS) == []
+    assert world.store.keys(catalog_names.DELAYS) == []
 
 
 @settings(max_examples=60, deadline=None)

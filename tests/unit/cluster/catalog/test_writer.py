@@ -7,13 +7,13 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
-from discovery import errors, limits
-from discovery.command import Batch, PutToken, Revoke
-from discovery.consul import check_plan
-from discovery.consul.instance_plan import InstancePlan
-from discovery.consul.writer import CatalogWriter
-from discovery.security import tokens
-from discovery.store import Store
+from discovery.base import errors, limits
+from discovery.base.command import Batch, PutToken, Revoke
+from discovery.base.credentials import tokens
+from discovery.cluster.catalog import check_plan
+from discovery.cluster.catalog.instance_plan import InstancePlan
+from discovery.cluster.catalog.writer import CatalogWriter
+from discovery.cluster.store import Store
 from harness.api.server import serving
 
 REGISTER = "agent/service/register"

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from discovery.command import Meta, SetService, StartHistory, encode
-from discovery.feed import frames
-from discovery.feed.server import FeedHub
-from discovery.model import Change, Policy, Service
-from discovery.store import Store
+from discovery.base.command import Meta, SetService, StartHistory, encode
+from discovery.base.model import Change, Policy, Service
+from discovery.cluster.feed import frames
+from discovery.cluster.feed.server import FeedHub
+from discovery.cluster.store import Store
 from harness.fakes.dns_case import instance, instance_record
 
 
@@ -80,6 +80,8 @@ async def test_copy_of_an_incomplete_state_is_replaced_at_the_same_revision(tmp_
 
 def test_full_copy_is_split_into_frames_that_fit(monkeypatch: pytest.MonkeyPatch) -> None:
     records = [instance_record(instance("web", f"i{number}", "10.0.0.1")) for number in range(11)]
-    monkeypatch.setattr("discovery.limits.FEED_FRAME_BYTES_MAX", len(frames.encode(frames.Items(tuple(records[:2])))))
+    monkeypatch.setattr(
+        "discovery.base.limits.FEED_FRAME_BYTES_MAX", len(frames.encode(frames.Items(tuple(records[:2]))))
+    )
     _, *items, _ = frames.full_copy(frames.Begin("h", 1, 1, frames.FORMAT), records, [])
     assert [record for frame in items for record in frames.decode_from_node(frame[4:]).instances] == records

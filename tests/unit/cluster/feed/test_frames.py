@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery import limits
-from discovery.feed import edge_frames, frames
-from discovery.model import Change, ChangeSet, Instance, InstanceRecord, KeyRecord, Port, Service, ServiceRecord
+from discovery.base import limits
+from discovery.base.model import Change, ChangeSet, Instance, InstanceRecord, KeyRecord, Port, Service, ServiceRecord
+from discovery.cluster.feed import edge_frames, frames
 
 
 def instance(number: int = 0) -> InstanceRecord:

@@ -9,18 +9,18 @@ import dnslib
 import pytest
 from msgspec.structs import replace
 
-from discovery import limits
-from discovery.command import Deregister, Meta, StartHistory, encode
+from discovery.base import limits
+from discovery.base.command import Deregister, Meta, StartHistory, encode
+from discovery.base.model import Policy, Service
+from discovery.cluster.feed import frames
+from discovery.cluster.feed.server import FeedHub
+from discovery.cluster.store import Store
 from discovery.dns.server.feed_client import FeedClient
 from discovery.dns.server.responder import Responder
 from discovery.dns.transport.loop import Loop
 from discovery.dns.zone import service
 from discovery.dns.zone.origin import Origin
 from discovery.dns.zone.settings import DnsSettings
-from discovery.feed import frames
-from discovery.feed.server import FeedHub
-from discovery.model import Policy, Service
-from discovery.store import Store
 from harness.commands import registration
 from harness.fakes.dns_case import Registry, instance, instance_record, query_packet
 

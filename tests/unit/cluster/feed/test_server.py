@@ -13,12 +13,12 @@ from unittest.mock import Mock
 import pytest
 from msgspec import structs
 
-from discovery import limits
-from discovery.command import Deregister, Grant, Meta, Put, Revoke, StartHistory, encode
-from discovery.feed import frames, server
-from discovery.feed.connection import kernel_pid
-from discovery.feed.server import FeedHub, kill_worker
-from discovery.store import Store
+from discovery.base import limits
+from discovery.base.command import Deregister, Grant, Meta, Put, Revoke, StartHistory, encode
+from discovery.cluster.feed import frames, server
+from discovery.cluster.feed.connection import kernel_pid
+from discovery.cluster.feed.server import FeedHub, kill_worker
+from discovery.cluster.store import Store
 from harness.commands import leased
 from harness.waiting import until
 

@@ -6,10 +6,10 @@ import time
 
 import pytest
 
-from discovery.command import Meta, StartHistory, encode
-from discovery.feed import frames
-from discovery.feed.server import FeedHub
-from discovery.store import Store
+from discovery.base.command import Meta, StartHistory, encode
+from discovery.cluster.feed import frames
+from discovery.cluster.feed.server import FeedHub
+from discovery.cluster.store import Store
 from harness.waiting import until
 
 

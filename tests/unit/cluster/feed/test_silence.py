@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from discovery.feed.silence import FROZEN_CHECKS, SILENT_CHECKS, Silence
+from discovery.cluster.feed.silence import FROZEN_CHECKS, SILENT_CHECKS, Silence
 
 
 @pytest.fixture

@@ -2,9 +2,9 @@
 
 import pytest
 
-from discovery import limits
+from discovery.base import limits
 from harness.sim.scripted import ScriptedNode
-from tests.unit.registry.fixtures import *  # noqa: F403
+from tests.unit.cluster.registry.fixtures import *  # noqa: F403
 
 
 @pytest.fixture

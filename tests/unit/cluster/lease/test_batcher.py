@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from discovery.lease.batcher import Batcher
+from discovery.cluster.lease.batcher import Batcher
 
 
 class Counter:

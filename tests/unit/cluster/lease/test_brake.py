@@ -13,7 +13,7 @@ import pytest
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
-from discovery.command import (
+from discovery.base.command import (
     Deregister,
     Evict,
     Register,
@@ -21,11 +21,11 @@ from discovery.command import (
     SetStatus,
     decode,
 )
-from discovery.errors import NotApplied
-from discovery.lease.evictions import WAIT_S_MAX
-from discovery.lease.leadership import TICK_S
-from discovery.model import Instance, Service
-from discovery.store import Store
+from discovery.base.errors import NotApplied
+from discovery.base.model import Instance, Service
+from discovery.cluster.lease.evictions import WAIT_S_MAX
+from discovery.cluster.lease.leadership import TICK_S
+from discovery.cluster.store import Store
 from harness.commands import leased
 from harness.sim.scripted import ScriptedNode
 from harness.waiting import until

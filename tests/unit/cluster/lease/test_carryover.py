@@ -7,10 +7,10 @@ import random
 import msgspec
 import pytest
 
-from discovery.errors import InvalidInput, NotApplied
-from discovery.lease import carryover
-from discovery.lease.lessor import BUCKETS_PER_S, CARRYOVER_GRACE_S, Lessor
-from discovery.model import Lease
+from discovery.base.errors import InvalidInput, NotApplied
+from discovery.base.model import Lease
+from discovery.cluster.lease import carryover
+from discovery.cluster.lease.lessor import BUCKETS_PER_S, CARRYOVER_GRACE_S, Lessor
 from harness.commands import leased
 
 

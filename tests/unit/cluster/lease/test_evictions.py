@@ -7,11 +7,11 @@ import time
 
 import pytest
 
-from discovery import limits
-from discovery.command import Evict, Grant, Put, decode
-from discovery.errors import NotApplied, OutcomeUnknown
-from discovery.lease import evictions
-from discovery.lease.lessor import CHECKPOINT_STEP_S
+from discovery.base import limits
+from discovery.base.command import Evict, Grant, Put, decode
+from discovery.base.errors import NotApplied, OutcomeUnknown
+from discovery.cluster.lease import evictions
+from discovery.cluster.lease.lessor import CHECKPOINT_STEP_S
 from harness.commands import leased
 from harness.waiting import until
 

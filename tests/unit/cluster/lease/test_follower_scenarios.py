@@ -5,11 +5,11 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from discovery import limits
-from discovery.errors import InvalidInput, NotApplied, OutcomeUnknown, Overloaded
-from discovery.lease import carryover, heartbeats, remaining
-from discovery.raft.protocol.status import MemberStatus
-from discovery.store import Store
+from discovery.base import limits
+from discovery.base.errors import InvalidInput, NotApplied, OutcomeUnknown, Overloaded
+from discovery.cluster.lease import carryover, heartbeats, remaining
+from discovery.cluster.raft.protocol.status import MemberStatus
+from discovery.cluster.store import Store
 from harness.commands import leased
 
 

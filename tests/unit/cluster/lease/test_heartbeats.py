@@ -6,10 +6,10 @@ import asyncio
 
 import pytest
 
-from discovery import limits
-from discovery.command import Deregister, Grant
-from discovery.errors import NotApplied, OutcomeUnknown, Overloaded
-from discovery.lease import heartbeats
+from discovery.base import limits
+from discovery.base.command import Deregister, Grant
+from discovery.base.errors import NotApplied, OutcomeUnknown, Overloaded
+from discovery.cluster.lease import heartbeats
 from harness.commands import leased
 
 

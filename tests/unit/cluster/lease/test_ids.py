@@ -1,6 +1,6 @@
 """The IDs of new leases."""
 
-from discovery.lease.ids import new_lease_id
+from discovery.cluster.lease.ids import new_lease_id
 
 
 def test_ids_are_distinct_and_use_63_bits():

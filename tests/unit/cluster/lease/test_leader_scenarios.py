@@ -6,11 +6,11 @@ import weakref
 
 import pytest
 
-from discovery import limits
-from discovery.command import Checkpoint, Deregister, Evict, Grant, Put, SetService, Stage, Switch
-from discovery.errors import NotApplied, NotFound, OutcomeUnknown
-from discovery.lease import checkpoints, heartbeats
-from discovery.model import Service
+from discovery.base import limits
+from discovery.base.command import Checkpoint, Deregister, Evict, Grant, Put, SetService, Stage, Switch
+from discovery.base.errors import NotApplied, NotFound, OutcomeUnknown
+from discovery.base.model import Service
+from discovery.cluster.lease import checkpoints, heartbeats
 from harness.commands import leased
 
 A = ("default", "web", "a")

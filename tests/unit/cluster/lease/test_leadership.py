@@ -6,11 +6,11 @@ import asyncio
 
 import pytest
 
-from discovery.errors import Conflict
-from discovery.feature_levels import FLOOR, LEVEL
-from discovery.lease.leadership import require_level
-from discovery.raft.protocol.status import MemberStatus, RaftStatus
-from discovery.system.tasks import BackgroundTasks
+from discovery.base.errors import Conflict
+from discovery.base.feature_levels import FLOOR, LEVEL
+from discovery.base.system.tasks import BackgroundTasks
+from discovery.cluster.lease.leadership import require_level
+from discovery.cluster.raft.protocol.status import MemberStatus, RaftStatus
 
 UNREACHABLE = (False, None)
 CURRENT = (True, LEVEL)

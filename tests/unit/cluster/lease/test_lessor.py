@@ -9,9 +9,16 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from discovery import limits
-from discovery.lease.lessor import BUCKET_LEASES, BUCKETS_PER_S, CHECKPOINT_STEP_S, ExpiredLease, LeaseClock, Lessor
-from discovery.model import Lease
+from discovery.base import limits
+from discovery.base.model import Lease
+from discovery.cluster.lease.lessor import (
+    BUCKET_LEASES,
+    BUCKETS_PER_S,
+    CHECKPOINT_STEP_S,
+    ExpiredLease,
+    LeaseClock,
+    Lessor,
+)
 from harness.scale import scaled
 
 EPSILON_S = 1e-6

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from discovery.lease.lessor import LeaseClock
-from discovery.lease.pause import GRACE_S, PAUSE_S_MAX, CertificatePause
+from discovery.cluster.lease.lessor import LeaseClock
+from discovery.cluster.lease.pause import GRACE_S, PAUSE_S_MAX, CertificatePause
 
 
 def test_pause_lasts_from_the_expiry_until_after_the_replacement() -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from discovery.errors import NotApplied
+from discovery.base.errors import NotApplied
 from harness.commands import leased
 from harness.waiting import until
 

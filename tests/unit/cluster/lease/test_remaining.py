@@ -7,10 +7,10 @@ import asyncio
 import msgspec
 import pytest
 
-from discovery import limits
-from discovery.errors import NotApplied
-from discovery.lease import remaining
-from discovery.lease.leadership import Leadership
+from discovery.base import limits
+from discovery.base.errors import NotApplied
+from discovery.cluster.lease import remaining
+from discovery.cluster.lease.leadership import Leadership
 from harness.commands import leased
 from harness.waiting import until
 

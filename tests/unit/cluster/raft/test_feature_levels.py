@@ -5,12 +5,12 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from discovery import feature_levels
-from discovery.errors import ConfigError, Conflict, NotApplied
-from discovery.feature_levels import BASE, FLOOR, LEVEL, UnsupportedFeatureLevel
-from discovery.raft.membership import Membership
-from discovery.raft.protocol.bootstrap import Announcement, bootstrap_cluster, classify_peer, join_cluster
-from discovery.raft.protocol.configuration import (
+from discovery.base import feature_levels
+from discovery.base.errors import ConfigError, Conflict, NotApplied
+from discovery.base.feature_levels import BASE, FLOOR, LEVEL, UnsupportedFeatureLevel
+from discovery.cluster.raft.membership import Membership
+from discovery.cluster.raft.protocol.bootstrap import Announcement, bootstrap_cluster, classify_peer, join_cluster
+from discovery.cluster.raft.protocol.configuration import (
     Add,
     Configuration,
     ConfigurationHistory,
@@ -18,8 +18,8 @@ from discovery.raft.protocol.configuration import (
     encode_entry,
     initial_configuration,
 )
-from discovery.raft.protocol.identity import Identity
-from discovery.raft.storage.data_dir import FORMAT, DataDirectory
+from discovery.cluster.raft.protocol.identity import Identity
+from discovery.cluster.raft.storage.data_dir import FORMAT, DataDirectory
 from harness.fakes.raft_network import SMALL, FakeNetwork
 
 D = Add("d", "10.0.0.4:8300", "http://d")

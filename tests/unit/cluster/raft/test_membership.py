@@ -8,11 +8,11 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from discovery.feature_levels import LEVEL
-from discovery.raft.membership import Membership
-from discovery.raft.protocol.bootstrap import Announcement
-from discovery.raft.protocol.configuration import Configuration, FormerMember, Member
-from discovery.raft.storage.data_dir import DataDirectory
+from discovery.base.feature_levels import LEVEL
+from discovery.cluster.raft.membership import Membership
+from discovery.cluster.raft.protocol.bootstrap import Announcement
+from discovery.cluster.raft.protocol.configuration import Configuration, FormerMember, Member
+from discovery.cluster.raft.storage.data_dir import DataDirectory
 
 ADDRESSES = {"n1": "127.0.0.1:8301", "n2": "127.0.0.1:8302", "n3": "127.0.0.1:8303"}
 ADDED_AT = 17

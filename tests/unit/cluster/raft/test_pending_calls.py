@@ -6,9 +6,9 @@ import asyncio
 
 import pytest
 
-from discovery.errors import NotApplied, OutcomeUnknown, Unavailable
-from discovery.raft import pending_calls
-from discovery.raft.pending_calls import PendingCalls
+from discovery.base.errors import NotApplied, OutcomeUnknown, Unavailable
+from discovery.cluster.raft import pending_calls
+from discovery.cluster.raft.pending_calls import PendingCalls
 
 
 @pytest.fixture(autouse=True)

@@ -12,14 +12,14 @@ from pathlib import Path
 
 import pytest
 
-from discovery import feature_levels
-from discovery.feed import frames
-from discovery.feed.server import FeedHub
-from discovery.node.member_reaper import MemberReaper
-from discovery.raft import Raft, RaftConfig
-from discovery.raft.admin import MemberHooks
-from discovery.raft.protocol.types import RaftSettings
-from discovery.registry.service import Registry
+from discovery.base import feature_levels
+from discovery.cluster.feed import frames
+from discovery.cluster.feed.server import FeedHub
+from discovery.cluster.raft import Raft, RaftConfig
+from discovery.cluster.raft.admin import MemberHooks
+from discovery.cluster.raft.protocol.types import RaftSettings
+from discovery.cluster.registry.service import Registry
+from discovery.daemon.node.member_reaper import MemberReaper
 from harness.waiting import until
 
 __all__ = ["_followers", "_leader", "member", "start_members", "worker"]

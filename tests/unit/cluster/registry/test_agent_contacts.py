@@ -9,13 +9,13 @@ from typing import Any, cast
 
 import pytest
 
-from discovery import limits
-from discovery.conditions import Condition
-from discovery.errors import NotApplied
-from discovery.lease.heartbeats import MISSING, Beat
-from discovery.lease.leadership import log_task_failure
-from discovery.registry.agent_contacts import AgentContacts, Lag, NodeContacts, merge
-from discovery.system.tasks import BackgroundTasks
+from discovery.base import limits
+from discovery.base.conditions import Condition
+from discovery.base.errors import NotApplied
+from discovery.base.system.tasks import BackgroundTasks
+from discovery.cluster.lease.heartbeats import MISSING, Beat
+from discovery.cluster.lease.leadership import log_task_failure
+from discovery.cluster.registry.agent_contacts import AgentContacts, Lag, NodeContacts, merge
 
 
 class Node:

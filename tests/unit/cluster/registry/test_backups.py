@@ -12,15 +12,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery import conditions, limits
-from discovery.command import Delete, Put, Stage, Switch
-from discovery.config import loader
-from discovery.config.schema import Backup, Config
-from discovery.errors import ConfigError, Unavailable
-from discovery.node import backup_files
-from discovery.node.backup_files import File
-from discovery.node.backups import START_DELAY_S, Backups
-from discovery.node.bootstrap import verify
+from discovery.base import conditions, limits
+from discovery.base.command import Delete, Put, Stage, Switch
+from discovery.base.config import loader
+from discovery.base.config.schema import Backup, Config
+from discovery.base.errors import ConfigError, Unavailable
+from discovery.daemon.node import backup_files
+from discovery.daemon.node.backup_files import File
+from discovery.daemon.node.backups import START_DELAY_S, Backups
+from discovery.daemon.node.bootstrap import verify
 from harness.api.registry import MemoryRegistry
 
 START_S = 1_800_000_000

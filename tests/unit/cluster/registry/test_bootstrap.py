@@ -7,18 +7,18 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery.access.host_tokens import TOMBSTONES
-from discovery.command import Failure, Grant, Meta, Put, Register, encode
-from discovery.errors import ConfigError, NotApplied
-from discovery.feature_levels import LEVEL
-from discovery.model import Instance
-from discovery.node.bootstrap import AwaitedLeases, Bootstrap, NoBackup, Offer, choose_source, verify
-from discovery.registry.agent_contacts import Lag
-from discovery.reserved_keys.agents import SETTINGS_KEY, liveness_key
-from discovery.reserved_keys.core_keys import NODES
-from discovery.store import Store
-from discovery.store.apply.restore import STEP
-from discovery.store.snapshot import backup
+from discovery.base.access.host_tokens import TOMBSTONES
+from discovery.base.command import Failure, Grant, Meta, Put, Register, encode
+from discovery.base.errors import ConfigError, NotApplied
+from discovery.base.feature_levels import LEVEL
+from discovery.base.model import Instance
+from discovery.base.reserved_keys.agents import SETTINGS_KEY, liveness_key
+from discovery.base.reserved_keys.core_keys import NODES
+from discovery.cluster.registry.agent_contacts import Lag
+from discovery.cluster.store import Store
+from discovery.cluster.store.apply.restore import STEP
+from discovery.cluster.store.snapshot import backup
+from discovery.daemon.node.bootstrap import AwaitedLeases, Bootstrap, NoBackup, Offer, choose_source, verify
 from harness.waiting import until
 
 OFFERS = st.sampled_from([Offer(), Offer(True), Offer(True, "a"), Offer(True, "b")])

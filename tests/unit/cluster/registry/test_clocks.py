@@ -10,8 +10,8 @@ from typing import Any, cast
 
 import pytest
 
-from discovery.errors import NotApplied
-from discovery.registry.clocks import EdgeClock, NodeClock
+from discovery.base.errors import NotApplied
+from discovery.cluster.registry.clocks import EdgeClock, NodeClock
 
 EPOCH = 1_800_000_000.25
 

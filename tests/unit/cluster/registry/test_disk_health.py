@@ -6,10 +6,10 @@ import asyncio
 
 import pytest
 
-from discovery import limits
-from discovery.errors import NotApplied, OutcomeUnknown, Overloaded
-from discovery.raft.protocol.types import DiskStatus, MemberStatus, RaftStatus
-from discovery.registry.disk_health import DiskHealth
+from discovery.base import limits
+from discovery.base.errors import NotApplied, OutcomeUnknown, Overloaded
+from discovery.cluster.raft.protocol.types import DiskStatus, MemberStatus, RaftStatus
+from discovery.cluster.registry.disk_health import DiskHealth
 
 NOW = 1000.0
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from discovery import feature_levels
-from discovery.command import Put, Switch
-from discovery.errors import Conflict, NotApplied
-from discovery.feature_levels import BASE, FLOOR
-from discovery.raft.protocol.status import MemberStatus
-from discovery.registry import readiness
+from discovery.base import feature_levels
+from discovery.base.command import Put, Switch
+from discovery.base.errors import Conflict, NotApplied
+from discovery.base.feature_levels import BASE, FLOOR
+from discovery.cluster.raft.protocol.status import MemberStatus
+from discovery.cluster.registry import readiness
 from harness.sim.scripted import ScriptedNode
 
 PUT = Put("key", b"value")

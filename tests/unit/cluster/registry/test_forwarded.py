@@ -9,10 +9,10 @@ import time
 import pytest
 
 from discovery.api.app import ApiSettings, make_app, serve
-from discovery.command import Put
-from discovery.errors import NotApplied
-from discovery.registry import forwarded
-from discovery.registry.forwarded import ForwardedRequest
+from discovery.base.command import Put
+from discovery.base.errors import NotApplied
+from discovery.cluster.registry import forwarded
+from discovery.cluster.registry.forwarded import ForwardedRequest
 from harness.waiting import until
 
 

@@ -9,11 +9,11 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from discovery.command import Put
-from discovery.errors import NotApplied
-from discovery.lease.leadership import Leadership
-from discovery.registry import leader_loop
-from discovery.registry.leader_loop import LeaderLoop, scan_keys
+from discovery.base.command import Put
+from discovery.base.errors import NotApplied
+from discovery.cluster.lease.leadership import Leadership
+from discovery.cluster.registry import leader_loop
+from discovery.cluster.registry.leader_loop import LeaderLoop, scan_keys
 from harness.api.registry import MemoryRegistry
 from harness.waiting import until
 

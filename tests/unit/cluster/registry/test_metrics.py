@@ -7,11 +7,11 @@ from typing import Any
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from discovery.feed.frames import Sample
-from discovery.raft.protocol.types import CertificateStatus, DiskStatus
-from discovery.registry.metrics import BUCKETS_S, Exposition, HttpCounters, ReadCounts
-from discovery.store import Totals
-from discovery.store.apply.quotas import Usage
+from discovery.cluster.feed.frames import Sample
+from discovery.cluster.raft.protocol.types import CertificateStatus, DiskStatus
+from discovery.cluster.registry.metrics import BUCKETS_S, Exposition, HttpCounters, ReadCounts
+from discovery.cluster.store import Totals
+from discovery.cluster.store.apply.quotas import Usage
 
 WORKER = (
     Sample("dns_queries_total", (), 5),

@@ -6,10 +6,10 @@ import asyncio
 
 import pytest
 
-from discovery.consul import agent_membership
-from discovery.errors import Conflict
-from discovery.node.agent import REGISTERING, NodeAgent
-from discovery.reserved_keys.agents import AgentInfo
+from discovery.base.errors import Conflict
+from discovery.base.reserved_keys.agents import AgentInfo
+from discovery.cluster.catalog import agent_membership
+from discovery.daemon.node.agent import REGISTERING, NodeAgent
 from harness.waiting import until
 
 

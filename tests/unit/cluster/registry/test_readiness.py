@@ -6,9 +6,9 @@ import asyncio
 
 import pytest
 
-from discovery.raft.protocol.types import DiskStatus, RaftStatus
-from discovery.registry.readiness import CACHE_S, Freshness, conditions, problems
-from discovery.system.tasks import BackgroundTasks
+from discovery.base.system.tasks import BackgroundTasks
+from discovery.cluster.raft.protocol.types import DiskStatus, RaftStatus
+from discovery.cluster.registry.readiness import CACHE_S, Freshness, conditions, problems
 
 
 def status(leader="n1", *, ready=False, applied=5, full="", stalled="", **fields) -> RaftStatus:

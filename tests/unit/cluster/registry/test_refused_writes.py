@@ -16,16 +16,16 @@ import aiohttp
 import dns.update
 import pytest
 
-from discovery import feature_levels, limits
 from discovery.api.app import ApiSettings, make_app, serve
-from discovery.api.consul.routes import ROUTES as CONSUL_ROUTES
 from discovery.api.routes import ROUTES
-from discovery.command import PutToken
+from discovery.base import feature_levels, limits
+from discovery.base.command import PutToken
+from discovery.base.credentials import tokens
+from discovery.cluster.feed import frames
 from discovery.dns.protocol import codes
 from discovery.dns.zone.settings import DnsSettings
-from discovery.feed import frames
-from discovery.node.dns_updates import UpdateHandler
-from discovery.security import tokens
+from discovery.integrations.consul.routes import ROUTES as CONSUL_ROUTES
+from discovery.integrations.dns_primary.node_updates import UpdateHandler
 from harness.jwts import Signer
 from harness.scale import scaled
 from harness.waiting import until

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import pytest
 
-from discovery import limits
-from discovery.access import host_tokens
-from discovery.command import PutToken
-from discovery.consul import agent_membership
-from discovery.feed import frames
-from discovery.model import OWN_SERVICE, Instance
-from discovery.node.member_reaper import MemberReaper
-from discovery.registry import host_removal
-from discovery.reserved_keys.agents import AgentInfo
-from discovery.security import tokens
+from discovery.base import limits
+from discovery.base.access import host_tokens
+from discovery.base.command import PutToken
+from discovery.base.credentials import tokens
+from discovery.base.model import OWN_SERVICE, Instance
+from discovery.base.reserved_keys.agents import AgentInfo
+from discovery.cluster.catalog import agent_membership
+from discovery.cluster.feed import frames
+from discovery.cluster.registry import host_removal
+from discovery.daemon.node.member_reaper import MemberReaper
 from harness.commands import registration
 from harness.waiting import until
 

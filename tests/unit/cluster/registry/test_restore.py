@@ -6,11 +6,11 @@ import asyncio
 
 import pytest
 
-from discovery.command import Grant, Meta, Put, Stage, StartHistory, Switch, encode
-from discovery.errors import Conflict
-from discovery.store import Store
-from discovery.store.apply.restore import STEP
-from discovery.store.snapshot import backup
+from discovery.base.command import Grant, Meta, Put, Stage, StartHistory, Switch, encode
+from discovery.base.errors import Conflict
+from discovery.cluster.store import Store
+from discovery.cluster.store.apply.restore import STEP
+from discovery.cluster.store.snapshot import backup
 from harness.commands import leased
 from harness.waiting import until
 

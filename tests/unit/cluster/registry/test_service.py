@@ -7,9 +7,9 @@ import time
 
 import pytest
 
-from discovery import limits
-from discovery.command import SINCE, Deregister, Grant, Idempotency, Meta, Put, Revoke, StartHistory, encode
-from discovery.errors import (
+from discovery.base import limits
+from discovery.base.command import SINCE, Deregister, Grant, Idempotency, Meta, Put, Revoke, StartHistory, encode
+from discovery.base.errors import (
     Conflict,
     HolderConflict,
     IdempotencyMismatch,
@@ -18,11 +18,11 @@ from discovery.errors import (
     PreconditionFailed,
     TooLarge,
 )
-from discovery.feature_levels import LEVEL
-from discovery.feed import frames
-from discovery.feed.server import FeedHub
-from discovery.raft.protocol.types import RaftStatus
-from discovery.registry.service import Registry
+from discovery.base.feature_levels import LEVEL
+from discovery.cluster.feed import frames
+from discovery.cluster.feed.server import FeedHub
+from discovery.cluster.raft.protocol.types import RaftStatus
+from discovery.cluster.registry.service import Registry
 from harness.commands import leased
 from harness.waiting import until
 
@@ -277,7 +277,7 @@ async def test_nothing_is_visible_before_feed_starts(restarted, worker):
 
 @pytest.mark.parametrize(("writers", "syncs"), [(1, 2), (3, 1)])
 async def test_only_concurrent_writers_wait_for_a_write_that_is_under_way(member, monkeypatch, writers, syncs):
-    monkeypatch.setattr("discovery.raft.driver._GATHER_S_MAX", 60.0, raising=False)
+    monkeypatch.setattr("discovery.cluster.raft.driver._GATHER_S_MAX", 60.0, raising=False)
     wal, batches = member.raft._wal, []
     monkeypatch.setattr(wal, "write", lambda batch, write=wal.write: (batches.append(batch), write(batch)))
 
@@ -299,7 +299,7 @@ async def test_only_concurrent_writers_wait_for_a_write_that_is_under_way(member
 
 @pytest.mark.parametrize(("readers", "rounds"), [(1, 2), (3, 1)])
 async def test_only_concurrent_strong_reads_wait_for_a_read_that_is_under_way(member, monkeypatch, readers, rounds):
-    monkeypatch.setattr("discovery.raft.driver._GATHER_S_MAX", 60.0)
+    monkeypatch.setattr("discovery.cluster.raft.driver._GATHER_S_MAX", 60.0)
     confirmations, counts = member.raft._engine._rounds, []
 
     async def read(iterations: int) -> None:

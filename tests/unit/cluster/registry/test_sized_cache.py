@@ -6,8 +6,8 @@ import random
 
 import pytest
 
-from discovery.registry.sized_cache import SizedCache
-from discovery.store import Store
+from discovery.cluster.registry.sized_cache import SizedCache
+from discovery.cluster.store import Store
 
 
 @pytest.mark.parametrize("copies", [0, 2])

@@ -7,11 +7,11 @@ from itertools import pairwise
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery.command import Command, Delete, Deregister, Meta, Put, Register, StartHistory, encode
-from discovery.model import Change, Instance
-from discovery.registry import topics
-from discovery.registry.topics import Topic, TopicIndex, index_of
-from discovery.store import Store
+from discovery.base.command import Command, Delete, Deregister, Meta, Put, Register, StartHistory, encode
+from discovery.base.model import Change, Instance
+from discovery.cluster.registry import topics
+from discovery.cluster.registry.topics import Topic, TopicIndex, index_of
+from discovery.cluster.store import Store
 
 NAMES = st.sampled_from(["a", "b"])
 KEYS = st.sampled_from(["", "k", "k/1", "k/2", "kk", "z"])

@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
-from discovery.command import Delete, Grant, Put, Txn
-from discovery.errors import RegistryError
+from discovery.base.command import Delete, Grant, Put, Txn
+from discovery.base.errors import RegistryError
 from harness.waiting import until
 
 WRITES = {

@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
-from discovery import limits
-from discovery.command import Delete, Grant, Put
-from discovery.model import ChangeSet
-from discovery.registry import topics
-from discovery.registry.topics import Topic
+from discovery.base import limits
+from discovery.base.command import Delete, Grant, Put
+from discovery.base.model import ChangeSet
+from discovery.cluster.registry import topics
+from discovery.cluster.registry.topics import Topic
 from harness.api.registry import MemoryRegistry
 
 LONG_S = 30.0

@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
-from discovery import errors, limits
-from discovery.registry.write_locks import WriteLocks
+from discovery.base import errors, limits
+from discovery.cluster.registry.write_locks import WriteLocks
 
 
 @pytest.fixture

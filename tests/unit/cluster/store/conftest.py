@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-from discovery import feature_levels
-from discovery.command import Command, Deregister, Failure, Idempotency, Meta, Register, Result, Written, encode
-from discovery.model import ChangeSet
-from discovery.store import Outcome, Store
+from discovery.base import feature_levels
+from discovery.base.command import Command, Deregister, Failure, Idempotency, Meta, Register, Result, Written, encode
+from discovery.base.model import ChangeSet
+from discovery.cluster.store import Outcome, Store
 from harness.commands import leased
 
 START_MS = 1_700_000_000_000

@@ -11,11 +11,11 @@ import copy
 import msgspec
 from msgspec.structs import replace
 
-from discovery import command as c
-from discovery import feature_levels
-from discovery.model import Declared
-from discovery.store import Totals
-from discovery.traffic.holds import Absence, Intent
+from discovery.base import command as c
+from discovery.base import feature_levels
+from discovery.base.model import Declared
+from discovery.base.traffic.holds import Absence, Intent
+from discovery.cluster.store import Totals
 
 DRAINS = {"drain", "host_drain"}
 HELD_STATUS = dict.fromkeys(DRAINS, "draining") | dict.fromkeys(("maintenance", "host_maintenance"), "maintenance")

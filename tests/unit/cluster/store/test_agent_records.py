@@ -7,8 +7,8 @@ import random
 import msgspec
 import pytest
 
-from discovery import feature_levels, limits
-from discovery.command import (
+from discovery.base import feature_levels, limits
+from discovery.base.command import (
     Batch,
     Delete,
     Evict,
@@ -28,12 +28,12 @@ from discovery.command import (
     Written,
     encode,
 )
-from discovery.model import Service, Token
-from discovery.reserved_keys import consul_names, core_keys, own_keys
-from discovery.reserved_keys.agents import NEW_CLUSTER, SETTINGS_KEY, liveness_key
-from discovery.store import Store
-from discovery.store.recovery import with_new_history
-from discovery.store.tables.agent_records import keys_of
+from discovery.base.model import Service, Token
+from discovery.base.reserved_keys import catalog_names, core_keys, own_keys
+from discovery.base.reserved_keys.agents import NEW_CLUSTER, SETTINGS_KEY, liveness_key
+from discovery.cluster.store import Store
+from discovery.cluster.store.recovery import with_new_history
+from discovery.cluster.store.tables.agent_records import keys_of
 
 SETTINGS = Put(SETTINGS_KEY, msgspec.json.encode(NEW_CLUSTER))
 
@@ -185,8 +185,8 @@ def test_restore_prefers_the_agents_of_the_backup(hosts, new_log, force):
 def test_external_node_with_a_check_named_like_an_agents_is_client_data(log):
     node, check, _, index, _ = keys_of("ext")
     log(Batch(Guards(), (), (Put(node, b'{"name":"ext"}'), Put(check, b"{}"), Put(index, check.encode()))))
-    assert log(Delete(consul_names.CHECKS, prefix=True)).deleted == 1
-    assert log(Delete(consul_names.CHECK_IDS, prefix=True)).deleted == 1
+    assert log(Delete(catalog_names.CHECKS, prefix=True)).deleted == 1
+    assert log(Delete(catalog_names.CHECK_IDS, prefix=True)).deleted == 1
     assert log(Delete(core_keys.NODES, prefix=True)).deleted == 1
 
 

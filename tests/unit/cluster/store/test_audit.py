@@ -6,14 +6,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery import command as c
-from discovery import feature_levels, limits
-from discovery.access import actors, token_lifecycle
-from discovery.feed import edge_frames
-from discovery.model import Policy, Service, Token, Verdict
-from discovery.store import Store
-from discovery.store.recovery import with_new_history
-from discovery.store.tables.audit import KINDS, AuditTrail, by_id, size_of
+from discovery.base import command as c
+from discovery.base import feature_levels, limits
+from discovery.base.access import actors, token_lifecycle
+from discovery.base.model import Policy, Service, Token, Verdict
+from discovery.cluster.feed import edge_frames
+from discovery.cluster.store import Store
+from discovery.cluster.store.recovery import with_new_history
+from discovery.cluster.store.tables.audit import KINDS, AuditTrail, by_id, size_of
 from harness.commands import leased
 
 NOW_MS = 1_700_000_000_000

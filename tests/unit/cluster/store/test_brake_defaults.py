@@ -2,10 +2,10 @@
 
 import pytest
 
-from discovery import feature_levels
-from discovery.command import DeleteService, Deregister, Evict, Meta, ReportChecks, SetService, Unbrake, encode
-from discovery.model import Service, Verdict
-from discovery.store import Store
+from discovery.base import feature_levels
+from discovery.base.command import DeleteService, Deregister, Evict, Meta, ReportChecks, SetService, Unbrake, encode
+from discovery.base.model import Service, Verdict
+from discovery.cluster.store import Store
 
 
 @pytest.fixture(autouse=True)

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from discovery import command as c
-from discovery import limits
-from discovery.feature_levels import MESH, SITES
-from discovery.model import Policy, Service
-from discovery.store import Store
+from discovery.base import command as c
+from discovery.base import limits
+from discovery.base.feature_levels import MESH, SITES
+from discovery.base.model import Policy, Service
+from discovery.cluster.store import Store
 
 
 def allow(*callers, **fields):

@@ -12,13 +12,13 @@ import tracemalloc
 
 import pytest
 
-from discovery import limits
-from discovery.command import Deregister, Evict, Get, Grant, Meta, Put, Revoke, Txn, encode
-from discovery.model import Instance, InstanceRecord, Port
-from discovery.store import Store
-from discovery.store.tables.arrivals import Arrivals
-from discovery.store.tables.catalog import Catalog
-from discovery.store.tables.interning import Interner
+from discovery.base import limits
+from discovery.base.command import Deregister, Evict, Get, Grant, Meta, Put, Revoke, Txn, encode
+from discovery.base.model import Instance, InstanceRecord, Port
+from discovery.cluster.store import Store
+from discovery.cluster.store.tables.arrivals import Arrivals
+from discovery.cluster.store.tables.catalog import Catalog
+from discovery.cluster.store.tables.interning import Interner
 
 INSTANCES = 20_000
 
@@ -178,7 +178,9 @@ def record_of(service, id):
 
 
 def test_one_new_name_does_not_sort_the_others_again(monkeypatch):
-    monkeypatch.setattr("discovery.store.tables.catalog.instance_size", lambda spec: 0)  # it rejects a CountedName
+    monkeypatch.setattr(
+        "discovery.cluster.store.tables.catalog.instance_size", lambda spec: 0
+    )  # it rejects a CountedName
     catalog = Catalog()
     for numbers in (range(1_000), [1_000]):
         for name in map(CountedName, numbers):

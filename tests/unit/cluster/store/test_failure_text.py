@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from discovery import limits
-from discovery.access import acl
-from discovery.command import (
+from discovery.base import limits
+from discovery.base.access import acl
+from discovery.base.command import (
     Delete,
     Deregister,
     Get,
@@ -19,9 +19,9 @@ from discovery.command import (
     Txn,
     encode,
 )
-from discovery.model import Instance, Token
-from discovery.store import Store
-from discovery.store.failure_text import to_exception
+from discovery.base.model import Instance, Token
+from discovery.cluster.store import Store
+from discovery.cluster.store.failure_text import to_exception
 
 TOKEN = PutToken(Token("web", bytes(32), ("read",)))
 SETUP = [Put("a", b"1"), Put("b", b"2"), Register(Instance("n", "s", "i", ("10.0.0.1",)), True, 5_000, True, 0, 0, 7)]

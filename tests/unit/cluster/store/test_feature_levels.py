@@ -5,9 +5,9 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from discovery import command as commands
-from discovery import feature_levels, limits
-from discovery.command import (
+from discovery.base import command as commands
+from discovery.base import feature_levels, limits
+from discovery.base.command import (
     Batch,
     Delete,
     Failure,
@@ -25,8 +25,8 @@ from discovery.command import (
     Written,
     encode,
 )
-from discovery.model import Check, Checks, Instance, Port, Verdict
-from discovery.store import Store
+from discovery.base.model import Check, Checks, Instance, Port, Verdict
+from discovery.cluster.store import Store
 from harness.commands import registration
 
 NEW = 3

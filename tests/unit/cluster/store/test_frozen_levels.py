@@ -5,8 +5,8 @@ from typing import get_args
 
 import pytest
 
-from discovery import command, feature_levels, limits
-from discovery.store import Store
+from discovery.base import command, feature_levels, limits
+from discovery.cluster.store import Store
 from harness.checkers import level_log
 from harness.scale import scaled
 
@@ -14,7 +14,7 @@ pytestmark = pytest.mark.parametrize("level", range(feature_levels.BASE, feature
 
 
 def logs_of(level):
-    return level_log.read(Path(__file__).parents[2] / f"data/levels/{level}.msgpack.xz")
+    return level_log.read(Path(__file__).parents[3] / f"data/levels/{level}.msgpack.xz")
 
 
 @pytest.mark.parametrize("restarts", [False, True], ids=["continuous", "restarts"])

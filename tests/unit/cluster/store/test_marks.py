@@ -6,12 +6,12 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from discovery import command as c
-from discovery import feature_levels, limits
-from discovery.model import Check, Checks, Instance, Verdict
-from discovery.reserved_keys import core_keys
-from discovery.reserved_keys.agents import SETTINGS_KEY, ClusterSettings, liveness_key
-from discovery.store import Store
+from discovery.base import command as c
+from discovery.base import feature_levels, limits
+from discovery.base.model import Check, Checks, Instance, Verdict
+from discovery.base.reserved_keys import core_keys
+from discovery.base.reserved_keys.agents import SETTINGS_KEY, ClusterSettings, liveness_key
+from discovery.cluster.store import Store
 
 WEB = Instance("default", "web", "a", ("10.0.0.1",), host="e1", inherits_host=True)
 NAMES = ("default", "web", "a")

@@ -10,10 +10,10 @@ from unittest import mock
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from discovery import command as c
-from discovery import feature_levels, limits
-from discovery.model import Instance, Policy, Port, Service
-from discovery.store import Store
+from discovery.base import command as c
+from discovery.base import feature_levels, limits
+from discovery.base.model import Instance, Policy, Port, Service
+from discovery.cluster.store import Store
 from harness.scale import scaled
 
 

@@ -6,12 +6,12 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from discovery import command as c
-from discovery import limits
-from discovery.feature_levels import NAMES, POLICIES
-from discovery.model import Policy, Service, Token
-from discovery.store import Store
-from discovery.store.snapshot import reader
+from discovery.base import command as c
+from discovery.base import limits
+from discovery.base.feature_levels import NAMES, POLICIES
+from discovery.base.model import Policy, Service, Token
+from discovery.cluster.store import Store
+from discovery.cluster.store.snapshot import reader
 from harness.commands import registration
 
 SPLIT = Policy(split=(("v1", 9_000), ("v2", 1_000)))

@@ -11,13 +11,13 @@ from unittest import mock
 import pytest
 from msgspec.structs import replace
 
-from discovery import command as c
-from discovery import feature_levels, limits
-from discovery.errors import CorruptData
-from discovery.feed import edge_frames
-from discovery.model import STATUSES, Check, Checks, Instance, Policy, Port, Service, Verdict
-from discovery.store import Store, replica
-from discovery.store.tables.agent_records import keys_of
+from discovery.base import command as c
+from discovery.base import feature_levels, limits
+from discovery.base.errors import CorruptData
+from discovery.base.model import STATUSES, Check, Checks, Instance, Policy, Port, Service, Verdict
+from discovery.cluster.feed import edge_frames
+from discovery.cluster.store import Store, replica
+from discovery.cluster.store.tables.agent_records import keys_of
 from harness.scale import scaled
 
 NAMES = [

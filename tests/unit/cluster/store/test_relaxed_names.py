@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from discovery import command as c
-from discovery.feature_levels import AGENTS, NAMES
-from discovery.model import Check, Checks, Instance, Port, Service, Token
-from discovery.reserved_keys import consul_names
-from discovery.store import Store
-from discovery.validation import instance_rules
+from discovery.base import command as c
+from discovery.base.feature_levels import AGENTS, NAMES
+from discovery.base.model import Check, Checks, Instance, Port, Service, Token
+from discovery.base.reserved_keys import catalog_names
+from discovery.base.validation import instance_rules
+from discovery.cluster.store import Store
 from harness.commands import registration
 
 
@@ -99,6 +99,6 @@ def test_ambiguous_name_is_refused_with_its_reason(spec, field, reason):
 
 
 def test_consul_name_keeps_its_stored_label():
-    assert consul_names.labels("My_Service") == ("my-service-b7067a67", "my_service")
-    assert consul_names.labels("Web") == ("web",)
-    assert consul_names.labels("_web") == (consul_names.label("_web"),)
+    assert catalog_names.labels("My_Service") == ("my-service-b7067a67", "my_service")
+    assert catalog_names.labels("Web") == ("web",)
+    assert catalog_names.labels("_web") == (catalog_names.label("_web"),)

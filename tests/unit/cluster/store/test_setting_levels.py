@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from discovery import command as c
-from discovery.feature_levels import MAX_ADDRESSES, SERVICE_ADDRESSES
-from discovery.model import Service
-from discovery.service_settings import changed
+from discovery.base import command as c
+from discovery.base.feature_levels import MAX_ADDRESSES, SERVICE_ADDRESSES
+from discovery.base.model import Service
+from discovery.base.service_settings import changed
 
 WEB = Service("default", "web")
 pytestmark = pytest.mark.parametrize(

@@ -7,14 +7,14 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from discovery import command as c
-from discovery import limits
-from discovery.feature_levels import POLICIES, SITES
-from discovery.model import Check, Checks, Mirror, MirroredCheck, Policy, Service, Token
-from discovery.naming import sites
-from discovery.registry import topics
-from discovery.reserved_keys.sync_keys import site_sync, stale_key
-from discovery.store import Store
+from discovery.base import command as c
+from discovery.base import limits
+from discovery.base.feature_levels import POLICIES, SITES
+from discovery.base.model import Check, Checks, Mirror, MirroredCheck, Policy, Service, Token
+from discovery.base.naming import sites
+from discovery.base.reserved_keys.sync_keys import site_sync, stale_key
+from discovery.cluster.registry import topics
+from discovery.cluster.store import Store
 from harness.commands import registration
 
 SERF = MirroredCheck("serfHealth", "Serf Health Status", "passing", True)

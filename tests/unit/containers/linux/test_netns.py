@@ -11,8 +11,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from discovery.base.system import host, netlink
 from discovery.containers.linux import netns
-from discovery.system import host, netlink
 from harness.cluster.requirements import require_root, require_tool
 
 SCRIPT = """

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
+from discovery.base.system import syscalls
 from discovery.containers.linux import pidfd
-from discovery.system import syscalls
 from harness.cluster.requirements import require_root
 
 

@@ -6,10 +6,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery.containers.hooks.cni_config import CniError, instance_labels
+from discovery.base.model import Check
+from discovery.base.validation import health_rules
 from discovery.containers.model.check_labels import LABELS
-from discovery.model import Check
-from discovery.validation import health_rules
+from discovery.integrations.hooks.cni_config import CniError, instance_labels
 from tests.unit.containers.model.test_selection import COMPOSE, HOST, MEMBER, OFF, OWN, STRICT, WEB, state
 
 

@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from discovery.base.errors import FieldError
+from discovery.base.model import Port
+from discovery.base.validation import instance_rules
 from discovery.containers.model.labels import InvalidLabels, ServiceSpec, parse_service
-from discovery.errors import FieldError
-from discovery.model import Port
-from discovery.validation import instance_rules
 
 WEB = {"discovery.service": "web"}
 

@@ -5,17 +5,17 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from discovery import limits
+from discovery.base import limits
+from discovery.base.model import is_name
+from discovery.base.traffic.container_names import NO_PROJECT, UNKNOWN_PROJECT
+from discovery.base.traffic.hosts import FROM_HOST
+from discovery.base.traffic.projects import CallerGroup, ContainerService
 from discovery.containers.model import address, compose
 from discovery.containers.model.container import Container, EngineNetwork, Network, parse_inspection
 from discovery.containers.model.desired import Options, desired_state
 from discovery.containers.model.host_names import EngineProjects, HostNames, bounded, exceeded_limits, merged
 from discovery.containers.model.private_projects import query_sources, services_of
 from discovery.containers.model.selection import Sources
-from discovery.model import is_name
-from discovery.traffic.container_names import NO_PROJECT, UNKNOWN_PROJECT
-from discovery.traffic.hosts import FROM_HOST
-from discovery.traffic.projects import CallerGroup, ContainerService
 
 PRIVATE = Options("h1", address.Options(), sources=Sources(compose=True, private_projects=True))
 STAGING = replace(PRIVATE, sources=replace(PRIVATE.sources, environment="staging"))

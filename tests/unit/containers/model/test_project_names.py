@@ -1,10 +1,10 @@
 """Which names belong to a project, and whose queries mean them."""
 
+from discovery.base.traffic.hosts import FROM_HOST
 from discovery.containers.model import address
 from discovery.containers.model.container import parse_inspection
 from discovery.containers.model.desired import Options
 from discovery.containers.model.project_names import callers_by_name, subnets_in_use
-from discovery.traffic.hosts import FROM_HOST
 
 SUBNETS = {"bridge": ["172.17.0.0/16"], "front": ["172.18.0.0/16"], "back": ["172.19.0.0/16"]}
 

@@ -8,12 +8,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from discovery.base.model import Check, is_name
+from discovery.base.reserved_keys import catalog_names
 from discovery.containers.model import address, compose
 from discovery.containers.model.container import parse_inspection
 from discovery.containers.model.desired import DesiredState, Options, desired_state
 from discovery.containers.model.selection import Sources, is_candidate, select_services
-from discovery.model import Check, is_name
-from discovery.reserved_keys import consul_names
 from harness.containers.samples import ID, inspection
 
 OFF, COMPOSE, REGISTRATOR = Sources(), Sources(compose=True), Sources(registrator=True)
@@ -288,7 +288,7 @@ def test_registrator_accepts_the_names_ids_and_tags_that_consul_accepts() -> Non
     rule = "traefik.http.routers.shop.rule=" + "||".join(f"Host(`shop{n}.example.com`)" for n in range(12))
     desired = state(INTERNAL, {}, "80/tcp", f"SERVICE_NAME=Shop.API SERVICE_ID=shop/one SERVICE_TAGS={rule}{',t' * 99}")
     [claim] = desired.claims
-    assert claim.key[1:] == (consul_names.label("shop.api"), consul_names.plain_id("shop/one"))
+    assert claim.key[1:] == (catalog_names.label("shop.api"), catalog_names.plain_id("shop/one"))
     assert claim.body["tags"] == [rule, *"t" * 99]
     assert claim.body["meta"]["container.service"] == "Shop.API"
 

@@ -6,10 +6,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from discovery.base.errors import FieldError
+from discovery.base.model import Port
 from discovery.containers.model.labels import InvalidLabels, ServiceSpec, parse_service
 from discovery.containers.model.services import parse_services
-from discovery.errors import FieldError
-from discovery.model import Port
 
 HTTP = Port("http", 8080)
 

@@ -6,19 +6,19 @@ from ipaddress import IPv4Network
 
 from msgspec.structs import replace
 
+from discovery.base.model import Port
+from discovery.base.reserved_keys.overlay_blocks import OverlayHost, OverlayHosts
+from discovery.base.traffic import projects
+from discovery.base.traffic.projects import CallerGroup, GroupAddress
 from discovery.containers.model import address
 from discovery.containers.model.container import Binding, Container, Network, parse_network
 from discovery.containers.model.desired import Options
 from discovery.containers.model.overlay_files import Membership
 from discovery.containers.model.selection import Sources
-from discovery.model import Port
-from discovery.network.model import access, ledger
-from discovery.network.model.host import HostState, Link
-from discovery.network.model.plan import plan_tunnel
-from discovery.network.model.targets import Caller, Inspected, callers_of, target_of
-from discovery.reserved_keys.overlay_blocks import OverlayHost, OverlayHosts
-from discovery.traffic import projects
-from discovery.traffic.projects import CallerGroup, GroupAddress
+from discovery.containers.network.model import access, ledger
+from discovery.containers.network.model.host import HostState, Link
+from discovery.containers.network.model.plan import plan_tunnel
+from discovery.containers.network.model.targets import Caller, Inspected, callers_of, target_of
 
 OPTIONS = Options("n1", address.Options(host="n1"), sources=Sources(compose=True, private_projects=True))
 BRIDGES = [Link(f"br{n}", "bridge", subnets={f"172.{n}.0.1": IPv4Network(f"172.{n}.0.0/16")}) for n in (17, 18)]

@@ -5,17 +5,17 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from discovery import limits
+from discovery.base import limits
+from discovery.base.reserved_keys.overlay_blocks import OverlayHost
+from discovery.base.traffic.calls import OTHER_PORTS, CallerName, HostCalls, Tally
+from discovery.base.traffic.projects import CallerGroup, Opening, PrivateContainer
 from discovery.containers.model.container import Container, Inspected, Network
 from discovery.containers.model.overlay_files import Backend, BalancedService
-from discovery.network.kernel.call_counts import increases
-from discovery.network.model import calls
-from discovery.network.model.calls import ADVICE_S, Call, Callee, Refusals, Situation
-from discovery.network.model.plan import ANY_PORT, Balancing, KernelPlan, ServiceRules, Tunnel
-from discovery.network.model.targets import Caller
-from discovery.reserved_keys.overlay_blocks import OverlayHost
-from discovery.traffic.calls import OTHER_PORTS, CallerName, HostCalls, Tally
-from discovery.traffic.projects import CallerGroup, Opening, PrivateContainer
+from discovery.containers.network.kernel.call_counts import increases
+from discovery.containers.network.model import calls
+from discovery.containers.network.model.calls import ADVICE_S, Call, Callee, Refusals, Situation
+from discovery.containers.network.model.plan import ANY_PORT, Balancing, KernelPlan, ServiceRules, Tunnel
+from discovery.containers.network.model.targets import Caller
 
 SOURCE, SERVICE, REMOTE = "172.18.0.2", "10.210.255.1", "10.210.2.2"
 TUNNEL = Tunnel("10.210.0.0/16", OverlayHost("n1", "10.0.0.1", "10.210.1.0/24"))

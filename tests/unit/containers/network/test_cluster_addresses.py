@@ -6,8 +6,8 @@ import pytest
 
 from discovery.containers.model.desired import Claim
 from discovery.containers.model.overlay_files import ClusterAddress
+from discovery.containers.network.process.cluster_addresses import HOLD_S, ClusterAddresses
 from discovery.containers.tracker.plan import Cause
-from discovery.network.process.cluster_addresses import HOLD_S, ClusterAddresses
 from harness.sim.container_host import Process
 from harness.sim.network import World
 

@@ -5,11 +5,11 @@ from socket import IPPROTO_TCP, IPPROTO_UDP, inet_aton
 
 import pytest
 
-from discovery.network.kernel import conntrack
-from discovery.network.model.plan import KernelPlan, Tunnel
-from discovery.network.model.targets import Attachment, Target
-from discovery.reserved_keys.overlay_blocks import OverlayHost
-from discovery.system import netlink
+from discovery.base.reserved_keys.overlay_blocks import OverlayHost
+from discovery.base.system import netlink
+from discovery.containers.network.kernel import conntrack
+from discovery.containers.network.model.plan import KernelPlan, Tunnel
+from discovery.containers.network.model.targets import Attachment, Target
 
 PEER = OverlayHost("n2", "10.0.0.2", "10.210.2.0/24")
 TUNNEL = Tunnel("10.210.0.0/16", OverlayHost("n1", "10.0.0.1", "10.210.1.0/24"), (PEER,))

@@ -2,8 +2,8 @@
 
 from ipaddress import IPv4Network
 
-from discovery.network.model import host
-from discovery.network.model.host import HostState, Link
+from discovery.containers.network.model import host
+from discovery.containers.network.model.host import HostState, Link
 
 DOCKER = Link("docker0", "bridge", subnets={"172.17.0.1": IPv4Network("172.17.0.0/16")})
 

@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from discovery.network.kernel import iptables
+from discovery.containers.network.kernel import iptables
 
 RANGE = "10.210.0.0/16"
 OWN = f"-m mark --mark 0x1000/0x1000 -m conntrack --ctorigdst {RANGE} -j ACCEPT"

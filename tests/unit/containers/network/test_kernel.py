@@ -9,11 +9,11 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
-from discovery.network.kernel import conntrack, control, nftables, routing, rules
-from discovery.network.model.host import HostState, Link, Route
-from discovery.network.model.plan import KernelPlan, Tunnel
-from discovery.network.model.targets import Attachment, Target
-from discovery.reserved_keys.overlay_blocks import OverlayHost
+from discovery.base.reserved_keys.overlay_blocks import OverlayHost
+from discovery.containers.network.kernel import conntrack, control, nftables, routing, rules
+from discovery.containers.network.model.host import HostState, Link, Route
+from discovery.containers.network.model.plan import KernelPlan, Tunnel
+from discovery.containers.network.model.targets import Attachment, Target
 
 TUNNEL = Tunnel("10.210.0.0/16", OverlayHost("n1", "10.0.0.1", "10.210.1.0/24"))
 PLAN = KernelPlan(TUNNEL, {"10.210.1.2": Target((Attachment("docker0", "172.17.0.2"),))})

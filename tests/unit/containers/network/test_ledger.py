@@ -7,8 +7,8 @@ import random
 import msgspec
 import pytest
 
-from discovery.limits import OVERLAY_QUARANTINE_S
-from discovery.network.model.ledger import SIZE, Ledger, assign
+from discovery.base.limits import OVERLAY_QUARANTINE_S
+from discovery.containers.network.model.ledger import SIZE, Ledger, assign
 
 
 def services(*ids):

@@ -11,20 +11,20 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from discovery import limits
+from discovery.base import limits
+from discovery.base.reserved_keys.overlay_blocks import OverlayHost, OverlayHosts
+from discovery.base.system.state_file import StateFile
+from discovery.base.traffic.calls import HostCalls
 from discovery.containers.model import overlay_files
 from discovery.containers.model.messages import Answering, Bye, Peers, Status
 from discovery.containers.model.overlay_files import Backend, BalancedService, Membership, Report, Services
 from discovery.containers.model.settings import TrackerSettings
+from discovery.containers.network.kernel import changes, probes
+from discovery.containers.network.model import ledger
+from discovery.containers.network.model.calls import Call
+from discovery.containers.network.model.host import HostState, Link
+from discovery.containers.network.process import engines, fences, main, stand_in
 from discovery.containers.tracker import main as tracker
-from discovery.network.kernel import changes, probes
-from discovery.network.model import ledger
-from discovery.network.model.calls import Call
-from discovery.network.model.host import HostState, Link
-from discovery.network.process import engines, fences, main, stand_in
-from discovery.reserved_keys.overlay_blocks import OverlayHost, OverlayHosts
-from discovery.system.state_file import StateFile
-from discovery.traffic.calls import HostCalls
 from harness.containers.samples import ID, inspection
 from harness.fakes.container_daemon import FakeDaemon
 from harness.fakes.container_engine import FakeEngine

@@ -6,10 +6,10 @@ from ipaddress import IPv4Network
 
 import pytest
 
+from discovery.base.reserved_keys.overlay_blocks import OverlayHost, OverlayHosts
 from discovery.containers.model.overlay_files import Membership
-from discovery.network.model.host import HostState, Link, Route
-from discovery.network.model.plan import closed_bridges, obstacle, plan_tunnel
-from discovery.reserved_keys.overlay_blocks import OverlayHost, OverlayHosts
+from discovery.containers.network.model.host import HostState, Link, Route
+from discovery.containers.network.model.plan import closed_bridges, obstacle, plan_tunnel
 
 RANGE = "10.210.0.0/16"
 OWN = OverlayHost("n1", "10.0.0.1", "10.210.0.0/24")

@@ -6,12 +6,12 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
+from discovery.base.system.saved_copy import SavedCopy
+from discovery.base.system.state_file import StateFile
+from discovery.base.traffic.roles import Project, Roles
 from discovery.client.protocol import Unreachable
 from discovery.containers.model.host_roles import HostRoles
-from discovery.network.process import project_roles
-from discovery.system.saved_copy import SavedCopy
-from discovery.system.state_file import StateFile
-from discovery.traffic.roles import Project, Roles
+from discovery.containers.network.process import project_roles
 from harness.waiting import until
 
 DB = {"com.docker.compose.project": "shop", "com.docker.compose.service": "db", "com.docker.compose.oneoff": "False"}

@@ -5,13 +5,13 @@ from ipaddress import IPv4Network
 import pytest
 from msgspec.structs import replace
 
+from discovery.base.model import REPLICATED
+from discovery.base.traffic.projects import ContainerService
+from discovery.base.traffic.roles import Project, RoleRequest, Roles
 from discovery.containers.model.container import Container, Inspected, Network, parse_network
 from discovery.containers.model.host_roles import HostRoles
-from discovery.model import REPLICATED
-from discovery.network.model.fence import Fence, Refusal, plan_fence
-from discovery.network.model.host import HostState, Link
-from discovery.traffic.projects import ContainerService
-from discovery.traffic.roles import Project, RoleRequest, Roles
+from discovery.containers.network.model.fence import Fence, Refusal, plan_fence
+from discovery.containers.network.model.host import HostState, Link
 
 SUBNET, BRIDGE_MAC = "172.18.0.0/16", "02:42:00:00:00:01"
 STATE = HostState(links=(Link("br0", "bridge", subnets={"172.18.0.1": IPv4Network(SUBNET)}, mac=BRIDGE_MAC),))

@@ -6,11 +6,11 @@ from ipaddress import IPv4Network
 import pytest
 from msgspec.structs import replace
 
-from discovery.network.kernel import links, rules
-from discovery.network.model.host import HostState, Link, Route
-from discovery.network.model.plan import KernelPlan, Tunnel
-from discovery.network.model.targets import Attachment, Target
-from discovery.reserved_keys.overlay_blocks import OverlayHost
+from discovery.base.reserved_keys.overlay_blocks import OverlayHost
+from discovery.containers.network.kernel import links, rules
+from discovery.containers.network.model.host import HostState, Link, Route
+from discovery.containers.network.model.plan import KernelPlan, Tunnel
+from discovery.containers.network.model.targets import Attachment, Target
 
 OWN = OverlayHost("n1", "10.0.0.1", "10.210.1.0/24")
 PEER = OverlayHost("n2", "10.0.0.2", "10.210.2.0/24")

@@ -7,24 +7,24 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from discovery import limits
-from discovery.command import Delete, Deregister, Evict, Put, SetHold, SetService
-from discovery.config.schema import Config, Containers
+from discovery.base import limits
+from discovery.base.command import Delete, Deregister, Evict, Put, SetHold, SetService
+from discovery.base.config.schema import Config, Containers
+from discovery.base.errors import Unavailable
+from discovery.base.model import Instance, Policy, Port, Service
+from discovery.base.reserved_keys import overlay_blocks, service_addresses
+from discovery.base.reserved_keys.agents import ClusterSettings, liveness_key
+from discovery.base.reserved_keys.core_keys import NODES
+from discovery.base.system.state_file import StateFile
+from discovery.cluster.registry.readiness import ALL, Problem
+from discovery.cluster.store import Store
 from discovery.containers.model import overlay_files
 from discovery.containers.model.messages import Peers
 from discovery.containers.model.overlay_files import CONFIRMED_S_MAX, UNCONFIRMED_S_MAX, Report, Services, is_recent
-from discovery.errors import Unavailable
-from discovery.model import Instance, Policy, Port, Service
-from discovery.network.daemon import address_allocator, address_installer, address_plan
-from discovery.network.daemon.address_allocator import AddressAllocator
-from discovery.network.daemon.address_installer import TROUBLE_S_MAX, AddressInstaller
-from discovery.network.daemon.address_plan import GRACE_S, RESTORE_S
-from discovery.registry.readiness import ALL, Problem
-from discovery.reserved_keys import overlay_blocks, service_addresses
-from discovery.reserved_keys.agents import ClusterSettings, liveness_key
-from discovery.reserved_keys.core_keys import NODES
-from discovery.store import Store
-from discovery.system.state_file import StateFile
+from discovery.containers.network.daemon import address_allocator, address_installer, address_plan
+from discovery.containers.network.daemon.address_allocator import AddressAllocator
+from discovery.containers.network.daemon.address_installer import TROUBLE_S_MAX, AddressInstaller
+from discovery.containers.network.daemon.address_plan import GRACE_S, RESTORE_S
 from harness.api.registry import MemoryRegistry
 from harness.fakes.container_hosts import container
 from harness.waiting import until

@@ -6,13 +6,13 @@ from ipaddress import IPv4Network
 
 import pytest
 
+from discovery.base.reserved_keys.overlay_blocks import OverlayHost
 from discovery.containers.model.overlay_files import CONFIRMED_S_MAX, Backend, BalancedService, Services
-from discovery.network.kernel.service_table import Difference
-from discovery.network.model.host import HostState, Link
-from discovery.network.model.plan import Tunnel
-from discovery.network.model.services import Planner
-from discovery.network.model.targets import Attachment, Target
-from discovery.reserved_keys.overlay_blocks import OverlayHost
+from discovery.containers.network.kernel.service_table import Difference
+from discovery.containers.network.model.host import HostState, Link
+from discovery.containers.network.model.plan import Tunnel
+from discovery.containers.network.model.services import Planner
+from discovery.containers.network.model.targets import Attachment, Target
 from harness.scale import scaled
 
 PEER = OverlayHost("n2", "10.0.0.2", "10.210.2.0/24")

@@ -1,10 +1,10 @@
 """The source addresses that a host announces, and when a replica uses its own."""
 
-from discovery import limits
-from discovery.network.model import sources
-from discovery.network.model.sources import NOTICE_S, SPREAD_S, Spread
-from discovery.network.model.targets import Target
-from discovery.traffic.projects import CallerGroup, GroupAddress, PrivateContainer
+from discovery.base import limits
+from discovery.base.traffic.projects import CallerGroup, GroupAddress, PrivateContainer
+from discovery.containers.network.model import sources
+from discovery.containers.network.model.sources import NOTICE_S, SPREAD_S, Spread
+from discovery.containers.network.model.targets import Target
 
 SHOP = CallerGroup("shop", ("shop_default",))
 GROUP, REPLICA, LATER = (GroupAddress(f"10.210.1.{number}", SHOP) for number in (2, 3, 4))

@@ -7,12 +7,12 @@ from ipaddress import IPv4Network
 import pytest
 from msgspec.structs import replace
 
+from discovery.base.model import Port
 from discovery.containers.model import address
 from discovery.containers.model.container import Binding, Container, Network, parse_network, with_shared_network
 from discovery.containers.model.desired import Options, desired_state
-from discovery.model import Port
-from discovery.network.model.host import Link
-from discovery.network.model.targets import Attachment, Inspected, target_of
+from discovery.containers.network.model.host import Link
+from discovery.containers.network.model.targets import Attachment, Inspected, target_of
 
 OPTIONS = Options("n1", address.Options("10.0.0.1", host="n1"))
 BRIDGES = [Link(f"br{n}", "bridge", subnets={f"172.{n}.0.1": IPv4Network(f"172.{n}.0.0/16")}) for n in (17, 18)]

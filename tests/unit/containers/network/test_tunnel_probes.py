@@ -6,9 +6,9 @@ from unittest.mock import AsyncMock
 import pytest
 from msgspec.structs import replace
 
-from discovery import conditions
-from discovery.network.kernel import probes
-from discovery.reserved_keys.overlay_blocks import OverlayHost
+from discovery.base import conditions
+from discovery.base.reserved_keys.overlay_blocks import OverlayHost
+from discovery.containers.network.kernel import probes
 from harness.waiting import until
 
 PEERS = [OverlayHost(f"h{number}", f"192.168.100.{100 + number}", f"10.210.{number}.0/24") for number in range(9)]

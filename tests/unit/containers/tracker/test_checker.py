@@ -5,10 +5,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from discovery.checks.probes import Prober
+from discovery.base.model import Check
 from discovery.containers.model.desired import Claim
 from discovery.containers.tracker.checker import ClaimChecker
-from discovery.model import Check
+from discovery.host.checks.probes import Prober
 from harness.waiting import until
 
 

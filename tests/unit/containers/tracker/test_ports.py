@@ -9,10 +9,10 @@ import socket
 
 import pytest
 
+from discovery.base.system import proc_sockets
 from discovery.containers.model.desired import Claim
 from discovery.containers.tracker import ports as module
 from discovery.containers.tracker.ports import ContainerPorts
-from discovery.system import proc_sockets
 
 WEB = ("default", "web", "c")
 

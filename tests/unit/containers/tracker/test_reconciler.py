@@ -10,19 +10,19 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from discovery import feature_levels
+from discovery.base import feature_levels
+from discovery.base.command import Deregister, SetStatus
+from discovery.base.errors import NotApplied
+from discovery.base.model import Instance, lease_text
 from discovery.client import renewal
 from discovery.client.async_http import AsyncClient, Response, Unreachable
 from discovery.client.protocol import OUTCOME_UNKNOWN
-from discovery.command import Deregister, SetStatus
 from discovery.containers.model.desired import Claim, Key
 from discovery.containers.tracker import reconciler as reconciler_module
 from discovery.containers.tracker.plan import DIED, Cause
 from discovery.containers.tracker.reconciler import Reconciler
 from discovery.containers.tracker.tasks import TrackerTasks
 from discovery.containers.tracker.telemetry import Telemetry
-from discovery.errors import NotApplied
-from discovery.model import Instance, lease_text
 from harness.api.registry import MemoryRegistry
 from harness.api.server import serving
 from harness.waiting import until

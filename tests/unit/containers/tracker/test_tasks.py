@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
+from discovery.base.system.tasks import wait_for_event
 from discovery.containers.tracker.tasks import TrackerTasks
-from discovery.system.tasks import wait_for_event
 
 
 async def test_wait_for_event_returns_whether_event_is_set() -> None:

@@ -11,12 +11,14 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
+from discovery.base.traffic.removals import STOP_REQUESTED
 from discovery.containers.linux import pidfd
 from discovery.containers.model.container import EngineNetwork, Network
 from discovery.containers.model.desired import Options
 from discovery.containers.model.host_names import HostNames
 from discovery.containers.model.releases import Release
 from discovery.containers.model.selection import Sources
+from discovery.containers.network.process.engines import LocalEngine
 from discovery.containers.tracker import exits, inventory, watcher
 from discovery.containers.tracker.engine import EngineUnavailable, Event, Summary
 from discovery.containers.tracker.name_watcher import REMOVED_S, NameBoard, NameWatcher
@@ -24,8 +26,6 @@ from discovery.containers.tracker.plan import DIED
 from discovery.containers.tracker.resolver_watcher import ResolverWatcher
 from discovery.containers.tracker.tasks import TrackerTasks
 from discovery.containers.tracker.telemetry import ID_TAKEN, INVALID_LABELS, REJECTED_BY_REGISTRY, Telemetry
-from discovery.network.process.engines import LocalEngine
-from discovery.traffic.removals import STOP_REQUESTED
 from harness.containers.samples import ID, container
 from harness.sim.scripted import VirtualTime
 
@@ -681,7 +681,7 @@ def full(monkeypatch, request):
     host = Host(monkeypatch, follows_all=True)
     host.is_local = False
     host.engine.networks["shop"] = EngineNetwork("bridge", subnets=("172.18.0.0/16",))
-    monkeypatch.setattr("discovery.network.process.engines._is_foreign", lambda *_: False)
+    monkeypatch.setattr("discovery.containers.network.process.engines._is_foreign", lambda *_: False)
     host.board = NameBoard(getattr(request, "param", HostNames()), lambda names: None)
     host.resolvers = ResolverWatcher(host.inventory, host.tasks, ["10.0.0.2:53"], "")
     host.local = LocalEngine(host.watcher, lambda: None)

@@ -11,11 +11,11 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
+from discovery.base.errors import NotFound
 from discovery.client.servers import to_list
-from discovery.edge import agent
-from discovery.edge.replica import Replica
-from discovery.errors import NotFound
-from discovery.feed.server import FeedHub
+from discovery.cluster.feed.server import FeedHub
+from discovery.daemon.edge import agent
+from discovery.daemon.edge.replica import Replica
 
 
 def test_id_is_kept_in_the_data_directory(tmp_path: Path) -> None:

@@ -9,15 +9,15 @@ from pathlib import Path
 
 import pytest
 
-from discovery.command import Meta, Put, StartHistory, encode
-from discovery.config.loader import load
-from discovery.config.schema import Config, with_value
-from discovery.edge.replica import Replica
-from discovery.edge.state_file import LEGACY_STATE_FILE, METADATA_FILE, STATE_FILE, StateFile
-from discovery.errors import ConfigError
-from discovery.feed import edge_frames, frames
-from discovery.feed.server import FeedHub
-from discovery.store import Store
+from discovery.base.command import Meta, Put, StartHistory, encode
+from discovery.base.config.loader import load
+from discovery.base.config.schema import Config, with_value
+from discovery.base.errors import ConfigError
+from discovery.cluster.feed import edge_frames, frames
+from discovery.cluster.feed.server import FeedHub
+from discovery.cluster.store import Store
+from discovery.daemon.edge.replica import Replica
+from discovery.daemon.edge.state_file import LEGACY_STATE_FILE, METADATA_FILE, STATE_FILE, StateFile
 
 
 @pytest.fixture

@@ -9,12 +9,12 @@ from types import SimpleNamespace
 import pytest
 from aiohttp import web
 
-from discovery import feature_levels
-from discovery.command import Meta, StartHistory, encode
-from discovery.edge import feed_client
-from discovery.edge.replica import Replica
-from discovery.errors import Unavailable
-from discovery.feed.server import FeedHub
+from discovery.base import feature_levels
+from discovery.base.command import Meta, StartHistory, encode
+from discovery.base.errors import Unavailable
+from discovery.cluster.feed.server import FeedHub
+from discovery.daemon.edge import feed_client
+from discovery.daemon.edge.replica import Replica
 from harness.waiting import until
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from discovery.edge.feed_client import Transit
+from discovery.daemon.edge.feed_client import Transit
 
 DAY_S = 86_400
 

@@ -7,19 +7,19 @@ from types import SimpleNamespace
 import pytest
 
 from discovery.api.app import ApiSettings, serve
-from discovery.conditions import Condition
-from discovery.config.schema import Config, Containers, with_value
+from discovery.base.conditions import Condition
+from discovery.base.config.schema import Config, Containers, with_value
+from discovery.base.credentials import tokens
+from discovery.base.reserved_keys.agents import AgentInfo
+from discovery.base.traffic.projects import CallerGroup, ContainerService
 from discovery.containers.link import short_path
 from discovery.containers.model.host_names import EngineProjects, HostNames
 from discovery.containers.model.messages import Doubts, Status
 from discovery.containers.tracker.daemon import Daemon
 from discovery.containers.tracker.name_watcher import NameBoard
-from discovery.frontend import container_link
-from discovery.frontend.container_link import ContainerLink
-from discovery.reserved_keys.agents import AgentInfo
-from discovery.security import tokens
+from discovery.daemon.frontend import container_link
+from discovery.daemon.frontend.container_link import ContainerLink
 from discovery.supervisor.launch import NodeSettings
-from discovery.traffic.projects import CallerGroup, ContainerService
 from harness.api.registry import MemoryRegistry
 from harness.api.server import make_server
 from harness.waiting import until

@@ -10,8 +10,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from discovery.errors import ConfigError
-from discovery.frontend.control import Control
+from discovery.base.errors import ConfigError
+from discovery.daemon.frontend.control import Control
 
 Pair = tuple[socket.socket, Control]
 

@@ -10,11 +10,11 @@ from typing import Any
 
 import pytest
 
-from discovery.command import Register
-from discovery.frontend import own_addresses
-from discovery.model import Instance
-from discovery.reserved_keys.agents import AgentInfo
-from discovery.store import Store
+from discovery.base.command import Register
+from discovery.base.model import Instance
+from discovery.base.reserved_keys.agents import AgentInfo
+from discovery.cluster.store import Store
+from discovery.daemon.frontend import own_addresses
 from harness.api.registry import MemoryRegistry
 from harness.waiting import until
 

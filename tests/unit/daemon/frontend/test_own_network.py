@@ -6,11 +6,11 @@ from ipaddress import IPv4Address, IPv4Network
 import pytest
 
 from discovery.api.request.client_place import HostNetworks
-from discovery.config.schema import Config
-from discovery.frontend.own_network import NetworkWatch, parse_routes
-from discovery.system import netlink
-from discovery.system.netlink import Address, Link
-from discovery.traffic.hosts import SubnetRoute
+from discovery.base.config.schema import Config
+from discovery.base.system import netlink
+from discovery.base.system.netlink import Address, Link
+from discovery.base.traffic.hosts import SubnetRoute
+from discovery.daemon.frontend.own_network import NetworkWatch, parse_routes
 
 POOL = "10.77.16.0/20"
 NO_GATEWAY = "0.0.0.0"

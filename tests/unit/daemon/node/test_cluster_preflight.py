@@ -11,12 +11,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from discovery.config.loader import load
-from discovery.feature_levels import FLOOR, LEVEL
-from discovery.security import LOCAL_TOKEN_FILE
+from discovery.base.config.loader import load
+from discovery.base.credentials import LOCAL_TOKEN_FILE
+from discovery.base.feature_levels import FLOOR, LEVEL
+from discovery.base.system import log
 from discovery.supervisor import upgrade, upgrade_status
 from discovery.supervisor.start import serve
-from discovery.system import log
 
 TOKEN = "local.secret"
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import shlex
 
-from discovery import conditions
-from discovery.command import SetService
-from discovery.model import Service
-from discovery.node.empty_rules import login_condition
-from discovery.reserved_keys.issuer_record import Issuer
-from discovery.store import Store
+from discovery.base import conditions
+from discovery.base.command import SetService
+from discovery.base.model import Service
+from discovery.base.reserved_keys.issuer_record import Issuer
+from discovery.cluster.store import Store
+from discovery.daemon.node.empty_rules import login_condition
 from harness.api.registry import MemoryRegistry
 
 

@@ -13,8 +13,11 @@ import pytest
 
 from harness.dev.tree import statements, syntax_of
 
-PACKAGE = Path(__file__).parents[3] / "discovery"
-AT_START_UP = {"discovery.api.envoy.xds.server", "discovery.edge.xds"}  # imported by the constructors
+PACKAGE = Path(__file__).parents[4] / "discovery"
+AT_START_UP = {
+    "discovery.integrations.envoy.xds.server",
+    "discovery.integrations.envoy.edge",
+}  # imported by the constructors
 AT_START_UP |= {"discovery.containers.lock", "discovery.containers.model.overlay_files"}  # by an upgraded supervisor
 # Only applications load these, when they set up a library that may not be installed otherwise.
 OPTIONAL = {"discovery.client.adapters.for_httpx", "discovery.client.adapters.for_requests"}

@@ -6,11 +6,11 @@ import asyncio
 
 import pytest
 
-from discovery.command import Deregister, Register
-from discovery.errors import NotApplied
-from discovery.frontend.servers import own_names
-from discovery.model import Port
-from discovery.node import self_registration
+from discovery.base.command import Deregister, Register
+from discovery.base.errors import NotApplied
+from discovery.base.model import Port
+from discovery.daemon.frontend.servers import own_names
+from discovery.daemon.node import self_registration
 from harness.api.registry import MemoryRegistry
 from harness.waiting import until
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery import limits
+from discovery.base import limits
 from discovery.dns.forward.cache import STALE_TTL_S, CacheKey, ForwardCache
 from discovery.dns.protocol import codes, name
 from discovery.dns.protocol.sections import Response, RRSet

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from discovery import limits
+from discovery.base import limits
 from discovery.dns.forward import message
 from discovery.dns.forward.cache import CacheKey, ForwardCache
 from discovery.dns.forward.forwarder import MISMATCHES_MAX, RETRY_S, SERVE_STALE_AFTER_S, STAGGER_S, Attempt, Forwarder

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from discovery.config import upstreams
-from discovery.config.upstreams import InvalidTarget, Target
+from discovery.base.config import upstreams
+from discovery.base.config.upstreams import InvalidTarget, Target
 from discovery.dns.forward.handler import ForwardHandler
 from discovery.dns.protocol import codes
 from discovery.dns.server.responder import Responder

@@ -6,6 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from discovery.base.model import Service
 from discovery.dns.forward.policy import ForwardPolicy, Routes, is_special_use, quota_key, special_use_response
 from discovery.dns.lookup.answer import is_in_zone, resolve
 from discovery.dns.protocol import codes, message, name
@@ -14,7 +15,6 @@ from discovery.dns.server.edns_options import packed_address
 from discovery.dns.server.responder import Responder
 from discovery.dns.zone.settings import FORWARD_CLIENTS, DnsSettings
 from discovery.dns.zone.zone import Zone
-from discovery.model import Service
 from harness.fakes.dns_case import Registry, instance, query_packet
 
 LABEL = st.sampled_from(

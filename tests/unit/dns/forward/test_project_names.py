@@ -6,12 +6,12 @@ import dnslib
 import pytest
 from msgspec.structs import replace
 
+from discovery.base.traffic import reach
+from discovery.base.traffic.container_names import NO_PROJECT, UNKNOWN_PROJECT
+from discovery.base.traffic.hosts import FROM_HOST, AddressState, Host, HostNetwork
+from discovery.base.traffic.projects import CallerGroup, ContainerService, GroupAddress
 from discovery.dns.forward import handler
 from discovery.dns.forward.project_names import WAIT_AGAIN_S, WAIT_S_MAX
-from discovery.traffic import reach
-from discovery.traffic.container_names import NO_PROJECT, UNKNOWN_PROJECT
-from discovery.traffic.hosts import FROM_HOST, AddressState, Host, HostNetwork
-from discovery.traffic.projects import CallerGroup, ContainerService, GroupAddress
 from harness.fakes.dns_case import instance
 from harness.fakes.forwarding_worker import MEMBER, STRANGER, Server
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from discovery import limits
+from discovery.base import limits
+from discovery.base.traffic.hosts import FROM_HOST, Host, HostNetwork
 from discovery.dns.zone.former_names import PERIOD_S
-from discovery.traffic.hosts import FROM_HOST, Host, HostNetwork
 from harness.fakes.dns_case import instance
 from harness.fakes.forwarding_worker import CONTAINER, MEMBER, NETWORK, STRANGER, Server
 

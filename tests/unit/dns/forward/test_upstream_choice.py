@@ -7,11 +7,11 @@ import os
 import dnslib
 import pytest
 
-from discovery.config.loader import load_with_warnings
+from discovery.base.config.loader import load_with_warnings
+from discovery.base.errors import ConfigError
+from discovery.base.model import Service
 from discovery.dns.forward import handler as forward_handler
 from discovery.dns.zone.settings import DnsSettings
-from discovery.errors import ConfigError
-from discovery.model import Service
 from harness.fakes.dns_case import Registry, instance, query_packet, responder
 from harness.fakes.dns_upstream import reply_to
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from discovery.base.model import Port, Service
 from discovery.dns.zone.settings import DnsSettings
-from discovery.model import Port, Service
 from harness.fakes.dns_case import Case, Registry, check, instance, responder
 
 SETTINGS = DnsSettings(ns_addresses=("192.0.2.53", "2001:db8::53"))

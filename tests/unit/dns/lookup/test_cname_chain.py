@@ -7,11 +7,11 @@ import random
 import dnslib
 import pytest
 
+from discovery.base.model import Mirror, Policy, Service
+from discovery.base.reserved_keys import core_keys
+from discovery.cluster.feed.catalog_keys import dns_instance
 from discovery.dns.lookup.resolver import Resolver
 from discovery.dns.zone.settings import DnsSettings
-from discovery.feed.consul_keys import dns_instance
-from discovery.model import Mirror, Policy, Service
-from discovery.reserved_keys import core_keys
 from harness.fakes.dns_case import Case, Registry, check, instance, query_packet, responder
 
 SETTINGS = DnsSettings(consul_zone="consul")

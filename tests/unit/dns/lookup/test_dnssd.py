@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from discovery.base.model import Port, Service
 from discovery.dns.lookup.dnssd import TXT_BYTES_MAX, txt_rdata
 from discovery.dns.server.responder import Responder
 from discovery.dns.zone.settings import DnsSettings
-from discovery.model import Port, Service
 from harness.fakes.dns_case import Case, Registry, check, instance, query_packet, responder
 from harness.scale import scaled
 

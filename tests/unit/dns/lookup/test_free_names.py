@@ -9,16 +9,16 @@ import dnslib
 import pytest
 from msgspec.structs import replace
 
-from discovery import limits
+from discovery.base import limits
+from discovery.base.model import Instance, Policy, Port, Service
+from discovery.base.naming import static_records
+from discovery.base.naming.static_records import StaticRecords
 from discovery.dns.forward.policy import ForwardPolicy, Routes
 from discovery.dns.lookup.answer import resolve
 from discovery.dns.lookup.resolver import Resolver
 from discovery.dns.protocol import codes, name
 from discovery.dns.server.network_responder import NetworkResponder
 from discovery.dns.zone.settings import DnsSettings
-from discovery.model import Instance, Policy, Port, Service
-from discovery.naming import static_records
-from discovery.naming.static_records import StaticRecords
 from harness.fakes.dns_case import Registry, instance, lines, query_packet
 from harness.fakes.static_names import load_static
 from tests.unit.dns.zone.test_catalog import apply

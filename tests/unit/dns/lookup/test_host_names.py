@@ -9,16 +9,23 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from discovery.base.model import Instance, Service
 from discovery.dns.lookup.resolver import Resolver
-from discovery.dns.primary import transfer
 from discovery.dns.protocol import codes, name
 from discovery.dns.server.responder import Responder
 from discovery.dns.zone.settings import DnsSettings
-from discovery.model import Instance, Service
+from discovery.integrations.dns_primary import transfer
 from harness.fakes.dns_case import Case, Registry, check, content, instance, query_packet, responder
 from harness.scale import scaled
-from tests.unit.dns.primary.test_transfer import TRANSFER_ORIGIN, change, make_zone, resolved_rows, rows, soa_row
 from tests.unit.dns.zone.test_catalog import apply
+from tests.unit.integrations.dns_primary.test_transfer import (
+    TRANSFER_ORIGIN,
+    change,
+    make_zone,
+    resolved_rows,
+    rows,
+    soa_row,
+)
 
 SETTINGS = DnsSettings(consul_zone="consul", udp_max=4096, networks={"blue": ("10.1.0.0/16",)})
 SVC = "default.svc.cluster.local"

@@ -7,9 +7,9 @@ from collections import Counter
 import pytest
 from msgspec.structs import replace
 
+from discovery.base.model import Policy, Port, Service
+from discovery.base.service_settings import changed
 from discovery.dns.zone.settings import DnsSettings
-from discovery.model import Policy, Port, Service
-from discovery.service_settings import changed
 from harness.fakes.dns_case import ZONE, Registry, instance, query_packet, responder
 from harness.fakes.dns_selection import answer_shares
 

@@ -15,6 +15,9 @@ import dnslib
 import pytest
 from msgspec.structs import replace
 
+from discovery.base.model import Instance, Policy, Service, host_name
+from discovery.base.traffic import selection
+from discovery.base.traffic.selection import TIERS, Position, select
 from discovery.dns.lookup.resolver import Resolver
 from discovery.dns.protocol.cookies import Cookies
 from discovery.dns.server.responder import Responder
@@ -22,9 +25,6 @@ from discovery.dns.zone import build, plan, selector, service
 from discovery.dns.zone.packed import PACKED_UPDATES_MAX
 from discovery.dns.zone.settings import DnsSettings
 from discovery.dns.zone.zone import Zone
-from discovery.model import Instance, Policy, Service, host_name
-from discovery.traffic import selection
-from discovery.traffic.selection import TIERS, Position, select
 from harness.fakes.dns_case import ZONE, Registry, instance, query_packet, responder
 from harness.fakes.dns_selection import answer_shares, selected_groups
 from harness.scale import scaled

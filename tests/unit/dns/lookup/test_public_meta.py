@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
+from discovery.base.model import Mirror
 from discovery.dns.lookup.public_meta import public_meta
 from discovery.dns.lookup.resolver import Resolver
-from discovery.dns.primary import records, transfer
 from discovery.dns.zone.settings import DnsSettings
-from discovery.model import Mirror
+from discovery.integrations.dns_primary import records, transfer
 from harness.fakes.dns_case import Registry, instance
-from tests.unit.dns.primary.test_transfer import make_zone, rows
+from tests.unit.integrations.dns_primary.test_transfer import make_zone, rows
 
 META = (("db.password", "hunter2"), ("rack", "r7"))
 SETTINGS = (DnsSettings().txt_meta, "filtered", "all", "rack,zone")

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from discovery.base.errors import InvalidInput
+from discovery.base.model import Service
+from discovery.cluster.store import Store
 from discovery.dns.lookup.resolver import Resolver
 from discovery.dns.zone.settings import DnsSettings
-from discovery.errors import InvalidInput
-from discovery.model import Service
-from discovery.store import Store
 from harness.fakes.dns_case import Registry, instance
 
 REGISTRY = Registry(serial=4).put(

@@ -11,7 +11,11 @@ import dnslib
 import pytest
 from msgspec.structs import replace
 
-from discovery import limits
+from discovery.base import limits
+from discovery.base.errors import InvalidInput
+from discovery.base.model import Instance, Mirror, MirroredCheck, Policy, Service
+from discovery.base.naming import sites, static_records
+from discovery.cluster.feed import catalog_keys
 from discovery.dns.lookup.resolver import Resolver
 from discovery.dns.server.network_responder import NetworkResponder
 from discovery.dns.server.responder import Responder
@@ -19,10 +23,6 @@ from discovery.dns.zone import service
 from discovery.dns.zone.origin import Origin
 from discovery.dns.zone.settings import DnsSettings
 from discovery.dns.zone.zone import Zone
-from discovery.errors import InvalidInput
-from discovery.feed import consul_keys
-from discovery.model import Instance, Mirror, MirroredCheck, Policy, Service
-from discovery.naming import sites, static_records
 from harness.fakes.dns_case import ZONE, Case, Registry, check, instance, query_packet, responder
 from harness.scale import scaled
 
@@ -179,7 +179,7 @@ def change(rng: random.Random, registry: Registry, zone: Zone) -> None:
     elif draw < 0.85 and site:
         key = f"sync/cluster/{site}/stale"
         registry.stale_sites ^= {site}
-        mark = consul_keys.dns_instance(key, b"{}")
+        mark = catalog_keys.dns_instance(key, b"{}")
         assert mark is not None
         _ = zone.put_instance(mark) if site in registry.stale_sites else zone.drop_instance("", mark.service, key)
     elif draw < 0.98:
@@ -399,7 +399,7 @@ def test_clusterset_keeps_local_instances_while_a_synced_site_has_none(key: str)
     server = responder(registry, HERE)
     assert ask(server, SET) == ask_api(registry, SET) == found("10.0.0.1")
     assert zone_of(server).mirrors.stale == ({"east"} if key.endswith("stale") else set())
-    mark = consul_keys.dns_instance(key, b"")
+    mark = catalog_keys.dns_instance(key, b"")
     assert mark is not None
     zone_of(server).drop_instance("", mark.service, key)
     assert zone_of(server).origin.clusterset is None

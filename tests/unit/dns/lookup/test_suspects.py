@@ -7,19 +7,19 @@ import random
 import pytest
 from msgspec.structs import replace
 
+from discovery.base.model import DEFAULTS_SERVICE, Instance, Policy, Port, Service
+from discovery.base.reserved_keys import catalog_names
+from discovery.base.traffic.selection import Position, select
+from discovery.cluster.feed import catalog_keys
 from discovery.dns.lookup.resolver import Resolver
 from discovery.dns.zone import service
 from discovery.dns.zone.settings import DnsSettings
-from discovery.feed import consul_keys
-from discovery.model import DEFAULTS_SERVICE, Instance, Policy, Port, Service
-from discovery.reserved_keys import consul_names
-from discovery.traffic.selection import Position, select
 from harness.fakes.dns_case import ZONE, Registry, query_packet, responder
 from harness.fakes.dns_selection import answer_shares
 
 WEB = f"web.default.svc.{ZONE}"
 HERE = DnsSettings(node="h0", consul_zone="consul")
-QUERY = Instance(*consul_keys.DNS_LOCATIONS[consul_names.QUERIES], "q", (), hostname="q", meta=(("service", "web"),))
+QUERY = Instance(*catalog_keys.DNS_LOCATIONS[catalog_names.QUERIES], "q", (), hostname="q", meta=(("service", "web"),))
 QUESTIONS = [
     f"{WEB} A",
     f"{WEB} AAAA",

@@ -8,11 +8,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from discovery.base.model import Port, Service
 from discovery.dns.lookup import svcb
 from discovery.dns.protocol import codes, presentation
 from discovery.dns.server.responder import Responder
 from discovery.dns.zone.settings import DnsSettings
-from discovery.model import Port, Service
 from harness.fakes.dns_case import Registry, instance, query_packet, responder
 from harness.scale import scaled
 

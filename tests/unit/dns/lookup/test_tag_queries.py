@@ -10,6 +10,8 @@ import tracemalloc
 import dnslib
 import pytest
 
+from discovery.base.model import Policy, Service
+from discovery.base.reserved_keys import catalog_names
 from discovery.dns.lookup.resolver import Resolver
 from discovery.dns.protocol import name
 from discovery.dns.server import cache
@@ -18,8 +20,6 @@ from discovery.dns.zone import selector
 from discovery.dns.zone.origin import Origin
 from discovery.dns.zone.settings import DnsSettings
 from discovery.dns.zone.zone import Zone
-from discovery.model import Policy, Service
-from discovery.reserved_keys import consul_names
 from harness.fakes.dns_case import ZONE, Case, Registry, check, instance, query_packet, responder
 from harness.fakes.dns_selection import answer_shares
 
@@ -37,7 +37,7 @@ def registry() -> Registry:
         instance("web", "e", "db.example.com", tags=("named",)),
         Service("default", "vip", type="virtual", virtual_ips=("10.9.0.1",)),
         instance("vip", "a", "10.0.1.1", ports={"http": 80}, tags=("v1",)),
-        instance(consul_names.label("my_db"), "a", "10.0.2.1", tags=("v1",)),
+        instance(catalog_names.label("my_db"), "a", "10.0.2.1", tags=("v1",)),
     )
 
 

@@ -5,14 +5,14 @@ from __future__ import annotations
 import dnslib
 import pytest
 
+from discovery.base.reserved_keys import catalog_names
 from discovery.dns.server.responder import Responder
 from discovery.dns.zone.settings import DnsSettings
-from discovery.reserved_keys import consul_names
 from harness.fakes.dns_case import Registry, instance, query_packet, responder
 
 MAIN, CONSUL = "my_db.default.svc.cluster.local", "my_db.service.consul"
 NATIVE = instance("my_db", "a", "10.0.0.1", ports={"my_port": 80}, hostname="db_1")
-FROM_CONSUL = instance(consul_names.label("my_db"), "a", "10.0.0.2", ports={"": 81})
+FROM_CONSUL = instance(catalog_names.label("my_db"), "a", "10.0.0.2", ports={"": 81})
 
 
 def answer(server: Responder, name: str, rtype: str = "A") -> str:

@@ -6,8 +6,8 @@ import random
 
 import dns.message
 
+from discovery.base.model import Port, Service
 from discovery.dns.server.responder import Responder
-from discovery.model import Port, Service
 from harness.fakes.dns_case import Registry, instance, responder
 from tests.unit.dns.lookup.test_underscores import answer
 

@@ -8,12 +8,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from discovery.base.model import Instance, is_label
 from discovery.dns.lookup.answer import is_in_zone
 from discovery.dns.protocol import name
 from discovery.dns.protocol.name import BadName, Kind, ParsedName
 from discovery.dns.zone.origin import Origin
 from discovery.dns.zone.settings import DnsSettings
-from discovery.model import Instance, is_label
 
 LABEL = st.binary(min_size=1, max_size=63).map(bytes.lower)
 LABELS = st.lists(LABEL, max_size=20).map(tuple).filter(lambda labels: sum(map(len, labels)) + len(labels) < 255)

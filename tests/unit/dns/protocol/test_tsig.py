@@ -18,8 +18,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from discovery.base.credentials.tsig_keyfile import ALGORITHMS, Key
 from discovery.dns.protocol import codes, tsig
-from discovery.security.tsig_keyfile import ALGORITHMS, Key
 
 SECRET = bytes(range(32))
 KEY = Key("transfer.example", "hmac-sha256", SECRET)

@@ -10,7 +10,7 @@ import dns.rcode
 import dns.tsigkeyring
 import pytest
 
-from discovery import conditions, limits
+from discovery.base import conditions, limits
 from discovery.dns.protocol import codes
 from discovery.dns.server import admission
 from discovery.dns.server.admission import Admission, AdmittingServer

@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from discovery.base.model import Service
 from discovery.dns.protocol import message
 from discovery.dns.server import cache
 from discovery.dns.server.cache import ResponseCache
@@ -16,7 +17,6 @@ from discovery.dns.zone.origin import Origin
 from discovery.dns.zone.service import ServiceRoster
 from discovery.dns.zone.settings import DnsSettings
 from discovery.dns.zone.zone import Zone
-from discovery.model import Service
 from harness.fakes.dns_case import Registry, content, instance, query_packet, responder
 from harness.scale import scaled
 

@@ -8,12 +8,12 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
+from discovery.base.model import Instance, Policy, Port, Service
 from discovery.dns.protocol import codes
 from discovery.dns.server import deferred
 from discovery.dns.server.deferred import IndexWaiter
 from discovery.dns.zone import build, plan, selector
 from discovery.dns.zone.settings import DnsSettings
-from discovery.model import Instance, Policy, Port, Service
 from harness.fakes.dns_case import Registry, content, instance, query_packet, responder
 from harness.scale import scaled
 

@@ -14,7 +14,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from discovery import limits
+from discovery.base import limits
+from discovery.base.model import Instance, Port, Service
 from discovery.dns.protocol import codes
 from discovery.dns.protocol import edns as edns_module
 from discovery.dns.protocol.name import Kind, parse
@@ -22,7 +23,6 @@ from discovery.dns.server import fast_path, nxdomain_cache
 from discovery.dns.server.responder import Responder
 from discovery.dns.zone.settings import DnsSettings
 from discovery.dns.zone.zone import Zone
-from discovery.model import Instance, Port, Service
 from harness.fakes.dns_buffers import Buffers
 from harness.fakes.dns_case import Registry, instance, query_packet, responder
 from harness.scale import scaled

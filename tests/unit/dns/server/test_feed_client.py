@@ -10,14 +10,14 @@ from pathlib import Path
 import dnslib
 import pytest
 
+from discovery.base.model import InstanceRecord, Service
+from discovery.cluster.feed import frames
 from discovery.dns.protocol import codes
 from discovery.dns.server.feed_client import FeedClient
 from discovery.dns.server.responder import Responder
 from discovery.dns.transport.loop import Loop
 from discovery.dns.zone.origin import Origin
 from discovery.dns.zone.settings import DnsSettings
-from discovery.feed import frames
-from discovery.model import InstanceRecord, Service
 from harness.fakes.dns_case import Registry, content, instance, instance_record, query_packet, responder, service_record
 from harness.fakes.dns_worker import FeedNode
 

@@ -7,11 +7,11 @@ from collections.abc import Iterator
 
 import pytest
 
+from discovery.base.model import Instance, Service
+from discovery.cluster.feed import catalog_keys
 from discovery.dns.server.network_responder import NetworkResponder
 from discovery.dns.zone.settings import DnsSettings
 from discovery.dns.zone.zone import Zone
-from discovery.feed import consul_keys
-from discovery.model import Instance, Service
 from harness.fakes.dns_case import Registry, content, instance, query_packet, responder
 from harness.scale import scaled
 
@@ -89,8 +89,8 @@ def change(rng: random.Random, registry: Registry) -> None:
 
 def feed_content(registry: Registry) -> Iterator[Instance]:
     yield from registry.specs.values()
-    keys = (item for prefix in consul_keys.DNS_LOCATIONS for item in registry.keys(prefix))
-    yield from filter(None, (consul_keys.dns_instance(key, record.value) for key, record in keys))
+    keys = (item for prefix in catalog_keys.DNS_LOCATIONS for item in registry.keys(prefix))
+    yield from filter(None, (catalog_keys.dns_instance(key, record.value) for key, record in keys))
 
 
 def apply_random_change(rng: random.Random, registry: Registry, zone: Zone) -> None:

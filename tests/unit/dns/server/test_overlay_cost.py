@@ -3,9 +3,9 @@
 import pytest
 from msgspec.structs import replace
 
+from discovery.base.traffic.hosts import Host, HostNetwork
 from discovery.dns.server.network_responder import NetworkResponder
 from discovery.dns.zone.settings import DnsSettings
-from discovery.traffic.hosts import Host, HostNetwork
 from harness.bench.call_counts import counting
 from harness.bench.dns_overlay import IN_CONTAINER, ON_HOST, OWN_HOST, container
 from harness.bench.dns_sample import INSTANCES, SUFFIX

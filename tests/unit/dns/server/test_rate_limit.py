@@ -17,7 +17,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from discovery import limits
+from discovery.base import limits
 from discovery.dns.protocol import codes
 from discovery.dns.protocol.cookies import Cookies
 from discovery.dns.protocol.message import RA, Query

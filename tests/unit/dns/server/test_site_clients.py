@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from discovery.base.traffic.hosts import Host, HostNetwork, Hosts
 from discovery.dns.server.site_clients import SiteClients
 from discovery.dns.zone.settings import FORWARD_CLIENTS
-from discovery.traffic.hosts import Host, HostNetwork, Hosts
 
 
 def added(clients):

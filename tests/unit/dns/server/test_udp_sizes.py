@@ -7,6 +7,7 @@ from collections import Counter
 import dnslib
 import pytest
 
+from discovery.base.model import Policy, Service
 from discovery.dns.forward.cache import CacheKey
 from discovery.dns.forward.handler import ForwardHandler
 from discovery.dns.protocol import codes, edns, name
@@ -18,7 +19,6 @@ from discovery.dns.server.responder import Responder
 from discovery.dns.transport.loop import Loop
 from discovery.dns.zone.instance import rdata
 from discovery.dns.zone.settings import DnsSettings
-from discovery.model import Policy, Service
 from harness.fakes.dns_buffers import Buffers
 from harness.fakes.dns_case import Registry, instance, query_packet
 

@@ -10,6 +10,7 @@ from functools import cache
 import dnslib
 import pytest
 
+from discovery.base.model import Service
 from discovery.dns.forward.cache import CacheKey, ForwardCache
 from discovery.dns.forward.handler import ForwardHandler
 from discovery.dns.protocol import codes, edns, name
@@ -23,7 +24,6 @@ from discovery.dns.transport.loop import Loop
 from discovery.dns.zone.instance import address_rdata, rdata
 from discovery.dns.zone.settings import DnsSettings
 from discovery.dns.zone.zone import Zone
-from discovery.model import Service
 from harness.fakes.dns_case import Registry, instance, query_packet
 
 WEB = "web.default.svc.cluster.local"

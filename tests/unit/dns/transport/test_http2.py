@@ -13,7 +13,7 @@ from h2.settings import SettingCodes
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery import limits
+from discovery.base import limits
 from discovery.dns.transport import doh, http2
 from discovery.dns.transport.doh import HttpResponse
 from discovery.dns.transport.http2 import ConnectionEnded, Http2Session

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from discovery import limits
+from discovery.base import limits
 from discovery.dns.protocol.cookies import Cookies
 from discovery.dns.server.responder import Responder
 from discovery.dns.transport import mmsg, udp

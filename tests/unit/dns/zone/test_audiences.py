@@ -7,15 +7,15 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from discovery import limits
+from discovery.base import limits
+from discovery.base.model import Policy, Service
+from discovery.base.reserved_keys.core_keys import NODES
+from discovery.base.traffic.hosts import UNDELIVERED, HostNetwork
+from discovery.cluster.feed import catalog_keys
 from discovery.dns.lookup.resolver import Resolver
 from discovery.dns.server.network_responder import NetworkResponder
 from discovery.dns.zone import build, service
 from discovery.dns.zone.settings import DnsSettings
-from discovery.feed import consul_keys
-from discovery.model import Policy, Service
-from discovery.reserved_keys.core_keys import NODES
-from discovery.traffic.hosts import UNDELIVERED, HostNetwork
 from harness.fakes.container_hosts import DOCKER, container, host
 from harness.fakes.dns_case import Registry, query_packet
 from harness.scale import scaled
@@ -38,9 +38,9 @@ class Worker:
 
     def describe(self, member):
         record = {"name": member.name, "address": member.address, "role": "node", "network": member.network}
-        self.zone.put_instance(consul_keys.dns_instance(NODES + member.name, msgspec.json.encode(record)))
+        self.zone.put_instance(catalog_keys.dns_instance(NODES + member.name, msgspec.json.encode(record)))
         if member.name == "h1":
-            self.zone.override(consul_keys.OWN_HOST, consul_keys.own_host_instance(member))
+            self.zone.override(catalog_keys.OWN_HOST, catalog_keys.own_host_instance(member))
 
     def reply(self, client, name=WEB, rtype="A"):
         [(reply, _)] = self.responder.serve([(query_packet(name, rtype, edns=4096), (client, 53))])

@@ -8,6 +8,7 @@ import dnslib
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from discovery.base.model import Instance, Port, Service
 from discovery.dns.lookup.answer import resolve
 from discovery.dns.lookup.resolver import StoreCatalog
 from discovery.dns.protocol import codes, name, presentation
@@ -16,7 +17,6 @@ from discovery.dns.zone.catalog import Catalog
 from discovery.dns.zone.origin import Origin
 from discovery.dns.zone.settings import DnsSettings
 from discovery.dns.zone.zone import Zone
-from discovery.model import Instance, Port, Service
 from harness.fakes.dns_case import Registry, instance
 from harness.scale import scaled
 

@@ -11,7 +11,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from discovery import limits
+from discovery.base import limits
+from discovery.base.model import Instance, Port, Service, is_label
+from discovery.base.traffic.networks import Networks, subnet_name, visible_addresses
 from discovery.dns.lookup.resolver import Resolver
 from discovery.dns.protocol import codes, name
 from discovery.dns.protocol.message import parse_query
@@ -20,8 +22,6 @@ from discovery.dns.server.network_responder import NetworkResponder
 from discovery.dns.server.responder import Responder
 from discovery.dns.zone.settings import DnsSettings
 from discovery.dns.zone.zone import Zone
-from discovery.model import Instance, Port, Service, is_label
-from discovery.traffic.networks import Networks, subnet_name, visible_addresses
 from harness.fakes.dns_buffers import Buffers
 from harness.fakes.dns_case import Registry, content, instance, query_packet
 from harness.scale import scaled

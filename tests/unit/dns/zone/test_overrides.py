@@ -7,14 +7,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from discovery.dns.primary import transfer
+from discovery.base.model import Service
+from discovery.base.traffic.hosts import UNDELIVERED
 from discovery.dns.zone import service
-from discovery.model import Service
-from discovery.traffic.hosts import UNDELIVERED
+from discovery.integrations.dns_primary import transfer
 from harness.fakes.dns_case import Registry, instance
 from harness.scale import scaled
-from tests.unit.dns.primary.test_transfer import TRANSFER_ORIGIN, make_zone, rows
 from tests.unit.dns.zone.test_catalog import QUESTIONS, TYPES, apply, summary
+from tests.unit.integrations.dns_primary.test_transfer import TRANSFER_ORIGIN, make_zone, rows
 
 NAMES = st.sampled_from(["web", "api"])
 KEYS = st.tuples(st.just("default"), NAMES, st.sampled_from("ab"))

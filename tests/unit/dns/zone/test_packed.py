@@ -12,10 +12,9 @@ from collections.abc import Callable
 
 import pytest
 
+from discovery.base.model import Check, Checks, Instance, Port, Service
 from discovery.dns.lookup.answer import resolve
 from discovery.dns.lookup.resolver import StoreCatalog
-from discovery.dns.primary import records, transfer
-from discovery.dns.primary.journal import JournaledZone
 from discovery.dns.protocol import codes, name
 from discovery.dns.server.network_responder import NetworkResponder
 from discovery.dns.zone import packing, ptr_index, service
@@ -27,7 +26,8 @@ from discovery.dns.zone.service import ServiceRoster
 from discovery.dns.zone.settings import DnsSettings
 from discovery.dns.zone.tag_index import Criteria
 from discovery.dns.zone.zone import Zone
-from discovery.model import Check, Checks, Instance, Port, Service
+from discovery.integrations.dns_primary import records, transfer
+from discovery.integrations.dns_primary.journal import JournaledZone
 from harness.fakes.dns_case import ZONE, Registry, content, instance, query_packet
 from harness.scale import scaled
 

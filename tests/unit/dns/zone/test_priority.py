@@ -9,11 +9,11 @@ import dns.flags
 import dns.message
 import pytest
 
-from discovery import limits
+from discovery.base import limits
+from discovery.base.model import Instance
 from discovery.dns.protocol.message import TCP_BYTES_MAX, parse_query
 from discovery.dns.server.responder import Responder
 from discovery.dns.zone.settings import DnsSettings
-from discovery.model import Instance
 from harness.fakes.dns_case import Registry, instance, query_packet, responder
 from harness.scale import scaled
 

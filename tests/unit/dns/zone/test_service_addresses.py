@@ -5,18 +5,18 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from discovery import limits
+from discovery.base import limits
+from discovery.base.model import Policy, Service
+from discovery.base.reserved_keys import service_addresses
+from discovery.base.reserved_keys.core_keys import NODES
+from discovery.base.reserved_keys.service_addresses import AddressRecord
+from discovery.base.traffic.hosts import AddressState
+from discovery.cluster.feed import catalog_keys
 from discovery.dns.forward import handler
 from discovery.dns.server.deferred import DeferringServer, IndexWaiter
 from discovery.dns.server.network_responder import NetworkResponder
 from discovery.dns.zone.service_addresses import ELSEWHERE_WAIT_S, WAIT_S_MAX
 from discovery.dns.zone.settings import DnsSettings
-from discovery.feed import consul_keys
-from discovery.model import Policy, Service
-from discovery.reserved_keys import service_addresses
-from discovery.reserved_keys.core_keys import NODES
-from discovery.reserved_keys.service_addresses import AddressRecord
-from discovery.traffic.hosts import AddressState
 from harness.fakes.container_hosts import DOCKER, container, host
 from harness.fakes.dns_case import Registry, query_packet
 
@@ -49,16 +49,16 @@ class Worker:
         for number in (1, 2, 3):
             member = host(number, DOCKER, has_overlay=True, has_service_addresses=number < 3)
             record = {"name": member.name, "address": member.address, "role": "node", "network": member.network}
-            self.zone.put_instance(consul_keys.dns_instance(NODES + member.name, msgspec.json.encode(record)))
+            self.zone.put_instance(catalog_keys.dns_instance(NODES + member.name, msgspec.json.encode(record)))
         self.describe()
 
     def describe(self, silent_peers=(), **state):
         own = host(1, DOCKER, has_overlay=True, has_service_addresses=True, silent_peers=silent_peers)
         own = replace(own, service_addresses=AddressState(**{"is_default": True, **state}))
-        self.zone.override(consul_keys.OWN_HOST, consul_keys.own_host_instance(own))
+        self.zone.override(catalog_keys.OWN_HOST, catalog_keys.own_host_instance(own))
 
     def allocate(self, **fields):
-        self.zone.put_instance(consul_keys.dns_instance(KEY, msgspec.json.encode(AddressRecord(ADDRESS, 5, **fields))))
+        self.zone.put_instance(catalog_keys.dns_instance(KEY, msgspec.json.encode(AddressRecord(ADDRESS, 5, **fields))))
 
     def run(self, seconds=0.05):
         """Let time pass, and return the responses to the queries that have waited."""
@@ -172,7 +172,7 @@ def test_obstacle_and_release_end_the_cached_address(installed):
     installed.allocate()
     assert installed.answer() == [ADDRESS]
 
-    installed.zone.drop_instance(*consul_keys.DNS_LOCATIONS[service_addresses.PREFIX], KEY)
+    installed.zone.drop_instance(*catalog_keys.DNS_LOCATIONS[service_addresses.PREFIX], KEY)
     installed.run(WAIT_S_MAX)
     assert installed.answer() == [A, B]
 
@@ -192,7 +192,7 @@ def test_lookup_waits_until_the_address_of_a_new_service_is_installed(worker, na
 
 
 def test_lookup_waits_for_an_address_that_came_with_a_full_sync(worker):
-    worker.zone.end_override(consul_keys.OWN_HOST)
+    worker.zone.end_override(catalog_keys.OWN_HOST)
     worker.zone.put_instance(web("a", "h2", A))
     worker.allocate()
     worker.run(WAIT_S_MAX)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from discovery import limits
+from discovery.base import limits
 from harness.bench.site_estimate import OTHERS, OWN, Costs, Usage, mirrored_per_site
 
 USAGE = Usage(1, 1, 1, 1, 1)

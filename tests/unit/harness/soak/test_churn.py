@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from discovery import limits
+from discovery.base import limits
 from harness.soak import churn
 from harness.soak.runner import ROUNDS_PER_S
 

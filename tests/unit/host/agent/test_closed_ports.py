@@ -7,9 +7,9 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from discovery.agent.closed_ports import CONFIRM_INTERVAL_S, FLAP_CLOSINGS, FLAP_HOLD_S, ClosedPorts
-from discovery.model import Instance, InstanceRecord, Port
-from discovery.traffic.reach import CONTAINER_ID
+from discovery.base.model import Instance, InstanceRecord, Port
+from discovery.base.traffic.reach import CONTAINER_ID
+from discovery.host.agent.closed_ports import CONFIRM_INTERVAL_S, FLAP_CLOSINGS, FLAP_HOLD_S, ClosedPorts
 
 OWN = "10.0.0.1"
 WEB = ("default", "web", "a")

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from discovery.agent.dropped_changes import DroppedChanges
-from discovery.agent.entries import Name
+from discovery.host.agent.dropped_changes import DroppedChanges
+from discovery.host.agent.entries import Name
 
 
 @pytest.mark.parametrize(("count", "others"), [(3, "and 2 more"), (150, "and at least 99 more")])

@@ -8,10 +8,10 @@ import logging
 import pytest
 from msgspec.structs import replace
 
-from discovery import errors
-from discovery.agent import loop as agent_loop
-from discovery.agent.loop import AgentLoop
-from discovery.reserved_keys.agents import COPIED_ID, HEARTBEAT_S, TAKEN_NAME, AgentInfo
+from discovery.base import errors
+from discovery.base.reserved_keys.agents import COPIED_ID, HEARTBEAT_S, TAKEN_NAME, AgentInfo
+from discovery.host.agent import loop as agent_loop
+from discovery.host.agent.loop import AgentLoop
 
 
 class Cluster:

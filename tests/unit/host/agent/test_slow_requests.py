@@ -2,7 +2,7 @@
 
 import asyncio
 
-from discovery.agent.slow_requests import IfSlow, SlowRequests
+from discovery.host.agent.slow_requests import IfSlow, SlowRequests
 from harness.waiting import until
 
 

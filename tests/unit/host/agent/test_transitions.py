@@ -1,4 +1,4 @@
-"""Each row of the table of states and events in :mod:`discovery.agent.transitions`, with a real store and no agent."""
+"""Each row of the table of states and events in ``agent.transitions``, with a real store and no agent."""
 
 from __future__ import annotations
 
@@ -10,19 +10,19 @@ from unittest import mock
 import pytest
 from msgspec.structs import replace
 
-from discovery import feature_levels
-from discovery.agent import commands, decisions, entries, transitions
-from discovery.agent.entries import Name
-from discovery.agent.proofs import Proofs
-from discovery.agent.record import ABSENCE_S, Contents, HostRecord
-from discovery.command import Deregister, Evict, Failure, Meta, SetHold, Stage, StartHistory, Switch, encode
-from discovery.consul import node_plan, parsing
-from discovery.consul.planner import CatalogPlan
-from discovery.consul.scope import AgentScope
-from discovery.reserved_keys.agents import AgentInfo, Caller
-from discovery.reserved_keys.consul_records import NodeRecord
-from discovery.store import Store
-from discovery.traffic.reach import CONTAINER_ID
+from discovery.base import feature_levels
+from discovery.base.command import Deregister, Evict, Failure, Meta, SetHold, Stage, StartHistory, Switch, encode
+from discovery.base.reserved_keys.agents import AgentInfo, Caller
+from discovery.base.reserved_keys.catalog_records import NodeRecord
+from discovery.base.traffic.reach import CONTAINER_ID
+from discovery.cluster.catalog import node_plan, parsing
+from discovery.cluster.catalog.planner import CatalogPlan
+from discovery.cluster.catalog.scope import AgentScope
+from discovery.cluster.store import Store
+from discovery.host.agent import commands, decisions, entries, transitions
+from discovery.host.agent.entries import Name
+from discovery.host.agent.proofs import Proofs
+from discovery.host.agent.record import ABSENCE_S, Contents, HostRecord
 from harness.commands import leased
 
 AGENT = AgentInfo("h1", "10.0.0.1", "edge", record="id", boot="boot")
@@ -149,7 +149,7 @@ def register(scene, host=AGENT.name):
 
 
 def register_without_room(scene):
-    with mock.patch("discovery.limits.HOST_ENTRIES_MAX", 0):
+    with mock.patch("discovery.base.limits.HOST_ENTRIES_MAX", 0):
         register(scene)
 
 

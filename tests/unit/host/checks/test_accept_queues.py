@@ -7,7 +7,7 @@ import random
 
 import pytest
 
-from discovery.checks.accept_queues import MEMORY_S, AcceptQueues
+from discovery.host.checks.accept_queues import MEMORY_S, AcceptQueues
 
 ROUND_S = 0.2
 

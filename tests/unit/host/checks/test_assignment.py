@@ -8,7 +8,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery.checks.assignment import FIRST_PROBE_S_MAX, assigned_node, first_probe_s, instance_hash, next_probe_s
+from discovery.host.checks.assignment import (
+    FIRST_PROBE_S_MAX,
+    assigned_node,
+    first_probe_s,
+    instance_hash,
+    next_probe_s,
+)
 
 NODES = ["n1", "n2", "n3", "n4", "n5"]
 NUMBERS = st.integers(0, 2**32 - 1)

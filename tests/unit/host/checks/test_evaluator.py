@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from discovery.checks.allowlist import Allowlist
-from discovery.checks.evaluator import Evaluator
-from discovery.checks.results import ConsulCheck, Script
-from discovery.checks.scheduler import Probe
-from discovery.checks.scripts import Scripts
-from discovery.checks.subjects import CheckedConsul
-from discovery.model import Check
-from discovery.store import Store
+from discovery.base.model import Check
+from discovery.cluster.catalog.checks.allowlist import Allowlist
+from discovery.cluster.catalog.checks.results import ConsulCheck, Script
+from discovery.cluster.store import Store
+from discovery.host.checks.evaluator import Evaluator
+from discovery.host.checks.scheduler import Probe
+from discovery.host.checks.scripts import Scripts
+from discovery.host.checks.subjects import CheckedConsul
 
 
 async def evaluate(record, address, scripts=None):

@@ -5,14 +5,14 @@ import random
 
 import pytest
 
-from discovery import limits
-from discovery.checks import http_probe
-from discovery.checks.allowlist import Allowlist, Privileges
-from discovery.checks.http_messages import ResponseParser
-from discovery.checks.probes import Prober
-from discovery.checks.resolver import Resolver
+from discovery.base import limits
+from discovery.base.model import Check
 from discovery.cli.services.run_check import HttpCheck
-from discovery.model import Check
+from discovery.cluster.catalog.checks.allowlist import Allowlist, Privileges
+from discovery.host.checks import http_probe
+from discovery.host.checks.http_messages import ResponseParser
+from discovery.host.checks.probes import Prober
+from discovery.host.checks.resolver import Resolver
 
 HINTS = b"HTTP/1.1 103 Early Hints\nLink: </a.css>\n\n"
 DELIMITED = [

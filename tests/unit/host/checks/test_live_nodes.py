@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from discovery.checks.live_nodes import CONTACT_TIMEOUT_S, KIND, LIST_TTL_S, LiveNodes
+from discovery.host.checks.live_nodes import CONTACT_TIMEOUT_S, KIND, LIST_TTL_S, LiveNodes
 
 
 def member(id, alive=True, contact_ms=10, role="follower"):

@@ -15,14 +15,14 @@ from h2.config import H2Configuration
 from h2.connection import H2Connection
 from h2.events import DataReceived, RequestReceived, StreamEnded
 
-from discovery import limits
-from discovery.checks import grpc_health, http_probe, outputs
-from discovery.checks.allowlist import Allowlist, Privileges
-from discovery.checks.probes import Prober
-from discovery.checks.resolver import Resolver
-from discovery.checks.results import OUTPUT_CHARS_MAX, ProbeResult
-from discovery.command import ReportChecks, encode
-from discovery.model import Check, Verdict
+from discovery.base import limits
+from discovery.base.command import ReportChecks, encode
+from discovery.base.model import Check, Verdict
+from discovery.cluster.catalog.checks.allowlist import Allowlist, Privileges
+from discovery.cluster.catalog.checks.results import OUTPUT_CHARS_MAX, ProbeResult
+from discovery.host.checks import grpc_health, http_probe, outputs
+from discovery.host.checks.probes import Prober
+from discovery.host.checks.resolver import Resolver
 from discovery.security import ca
 from harness.cluster.certificates import Authority
 

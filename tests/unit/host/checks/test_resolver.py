@@ -7,8 +7,8 @@ import threading
 
 import pytest
 
-from discovery.checks import resolver
-from discovery.checks.resolver import Resolver
+from discovery.host.checks import resolver
+from discovery.host.checks.resolver import Resolver
 from harness.waiting import until
 
 

@@ -8,11 +8,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from discovery.checks.allowlist import Allowlist
-from discovery.checks.runner import PROBES_PER_ROUND, TLS_PAUSE_S, Backend, Runner
-from discovery.command import Grant, Put
-from discovery.consul.active_checks import StoredChecks
-from discovery.model import Check, Checks
+from discovery.base.command import Grant, Put
+from discovery.base.model import Check, Checks
+from discovery.cluster.catalog.active_checks import StoredChecks
+from discovery.cluster.catalog.checks.allowlist import Allowlist
+from discovery.host.checks.runner import PROBES_PER_ROUND, TLS_PAUSE_S, Backend, Runner
 from harness.api.registry import MemoryRegistry
 from harness.commands import registration
 from harness.waiting import until

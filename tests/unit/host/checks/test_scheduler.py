@@ -9,11 +9,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from discovery import limits
-from discovery.checks.results import ConsulCheck, Outcome
-from discovery.checks.scheduler import Scheduler
-from discovery.checks.subjects import OUTPUT_INTERVAL_S, Health
-from discovery.model import Check, Checks, Instance, InstanceRecord
+from discovery.base import limits
+from discovery.base.model import Check, Checks, Instance, InstanceRecord
+from discovery.cluster.catalog.checks.results import ConsulCheck, Outcome
+from discovery.host.checks.scheduler import Scheduler
+from discovery.host.checks.subjects import OUTPUT_INTERVAL_S, Health
 from harness.scale import scaled
 
 CHECK = Check("tcp", 80, interval_ms=10_000, failures=3, successes=2)

@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from discovery.checks import scripts
-from discovery.checks.results import SCRIPT_OUTPUT_BYTES_MAX, ConsulCheck, Outcome, Script
-from discovery.model import Check
+from discovery.base.model import Check
+from discovery.cluster.catalog.checks.results import SCRIPT_OUTPUT_BYTES_MAX, ConsulCheck, Outcome, Script
+from discovery.host.checks import scripts
 from harness.waiting import eventually
 
 SCHEDULE = Check("alias", 0, timeout_ms=60_000)
@@ -85,7 +85,9 @@ def test_background_process_neither_delays_the_result_nor_survives():
 
 def test_process_group_dies_when_the_daemon_is_killed(tmp_path):
     pid = tmp_path / "pid"
-    program = "import sys, threading, discovery.checks.scripts as s; s.execute(sys.argv[1:], 600, threading.Event())"
+    program = (
+        "import sys, threading, discovery.host.checks.scripts as s; s.execute(sys.argv[1:], 600, threading.Event())"
+    )
     command = f"sleep 0.5; sleep 600 & echo $! >{pid}; wait"
     with subprocess.Popen([sys.executable, "-c", program, "sh", "-c", command]) as daemon:
         try:

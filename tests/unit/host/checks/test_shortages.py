@@ -16,18 +16,18 @@ from unittest.mock import Mock
 import pytest
 import uvloop
 
-from discovery import limits
-from discovery.checks.allowlist import Allowlist
-from discovery.checks.evaluator import Evaluator
-from discovery.checks.results import ConsulCheck, Outcome, Script
-from discovery.checks.scheduler import Probe
-from discovery.checks.scripts import Scripts
-from discovery.checks.subjects import CheckedConsul
+from discovery.base import limits
+from discovery.base.model import Check
+from discovery.base.system import resources
 from discovery.cli.services import run_check
+from discovery.cluster.catalog.checks.allowlist import Allowlist
+from discovery.cluster.catalog.checks.results import ConsulCheck, Outcome, Script
+from discovery.cluster.store import Store
 from discovery.containers.tracker.checker import ClaimChecker
-from discovery.model import Check
-from discovery.store import Store
-from discovery.system import resources
+from discovery.host.checks.evaluator import Evaluator
+from discovery.host.checks.scheduler import Probe
+from discovery.host.checks.scripts import Scripts
+from discovery.host.checks.subjects import CheckedConsul
 from harness.cluster.nodes import HOST, free_port
 from harness.waiting import until
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from discovery.liveness.host_detector import FLAP_HOLD_S, UNLOCATED_S, HostDetector, Report
-from discovery.liveness.host_probes import RETURN_WAIT_S, ROUTINE_S, SLOW_S
+from discovery.host.liveness.host_detector import FLAP_HOLD_S, UNLOCATED_S, HostDetector, Report
+from discovery.host.liveness.host_probes import RETURN_WAIT_S, ROUTINE_S, SLOW_S
 from harness.scale import scaled
 from harness.sim.host_detection import Site
 
@@ -248,7 +248,7 @@ def test_mark_of_a_long_dead_host_ends_within_a_second(seed):
 
 
 def test_long_dead_hosts_share_a_rate_of_probes(monkeypatch):
-    monkeypatch.setattr("discovery.liveness.host_probes.RETURN_PROBES_PER_S", 2)
+    monkeypatch.setattr("discovery.host.liveness.host_probes.RETURN_PROBES_PER_S", 2)
     site = settled(nodes=1, edges=8)
     site.dead = {"e0", "e1", "e2", "e3"}
     site.run(RETURN_WAIT_S + SLOW_S)

@@ -2,8 +2,8 @@
 
 import pytest
 
-from discovery.liveness.host_detector import HostDetector, Report
-from discovery.liveness.host_probes import PROBES, Endpoint, Response
+from discovery.host.liveness.host_detector import HostDetector, Report
+from discovery.host.liveness.host_probes import PROBES, Endpoint, Response
 
 NODES = ("n0", "n1", "n2")
 ADDRESSES = {name: f"10.0.0.{number}" for number, name in enumerate([*NODES, "e0", "e1", "e2"], start=1)}

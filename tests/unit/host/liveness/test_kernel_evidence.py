@@ -9,9 +9,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from discovery.liveness.host_probes import Endpoint
-from discovery.liveness.kernel import PROBE_S, Acknowledgments, Prober
-from discovery.system.resources import Shortage
+from discovery.base.system.resources import Shortage
+from discovery.host.liveness.host_probes import Endpoint
+from discovery.host.liveness.kernel import PROBE_S, Acknowledgments, Prober
 from harness.waiting import eventually
 
 
@@ -69,5 +69,5 @@ def test_one_acknowledged_feed_vouches_for_its_address():
 
 @pytest.mark.parametrize("result", [OSError(errno.ENOPROTOOPT, "Protocol not available"), bytes(60), bytes(8)])
 def test_feed_proves_nothing_in_a_sandbox_without_tcp_info(result, monkeypatch):
-    monkeypatch.setattr("discovery.liveness.kernel._tcp_info", Mock(side_effect=[result]))
+    monkeypatch.setattr("discovery.host.liveness.kernel._tcp_info", Mock(side_effect=[result]))
     assert overdue(Mock()) == {"edge"}

@@ -7,10 +7,10 @@ import random
 import dnslib
 import pytest
 
+from discovery.base.model import Policy, Service
 from discovery.dns.lookup.resolver import Resolver
 from discovery.dns.zone import service
 from discovery.dns.zone.settings import DnsSettings
-from discovery.model import Policy, Service
 from harness.fakes.dns_case import Case, Registry, check, instance, query_packet, responder
 
 PASSING = DnsSettings(consul_zone="consul", only_passing=True)

@@ -9,15 +9,15 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from discovery.base.model import Instance, Port, Service
+from discovery.base.reserved_keys import catalog_names, core_keys
+from discovery.cluster.feed.catalog_keys import dns_instance
 from discovery.dns.lookup.resolver import Resolver
 from discovery.dns.protocol.name import to_text
 from discovery.dns.server.responder import Responder
 from discovery.dns.zone.settings import DnsSettings
 from discovery.dns.zone.tag_index import Criteria
 from discovery.dns.zone.zone import Zone
-from discovery.feed.consul_keys import dns_instance
-from discovery.model import Instance, Port, Service
-from discovery.reserved_keys import consul_names, core_keys
 from harness.fakes.dns_case import Case, Registry, check, content, instance, query_packet, responder
 from harness.scale import scaled
 
@@ -54,7 +54,7 @@ def sample_registry() -> Registry:
         instance("six", "a", "fd00::7"),
         instance("two", "a", "10.0.0.1", ports={"": 1}),
         instance("two", "b", "10.0.0.1", ports={"": 1}),
-        instance(consul_names.label("My_Service"), "a", "10.0.0.9"),
+        instance(catalog_names.label("My_Service"), "a", "10.0.0.9"),
         instance("down", "a", "10.0.0.4", status="maintenance"),
         instance("other", "a", "10.0.0.5", namespace="prod"),
         Service("default", "vip", "virtual", ("10.96.0.1",), (Port("http", 80),)),
@@ -270,7 +270,7 @@ def agent_registry() -> Registry:
         on("n1", "own", "10.0.0.5", inherits_address=False),
         on("far", "db", "db.example.com"),
         on(LONG_NODE, "long", "10.0.0.6"),
-        instance(consul_names.label("_foo"), "a", "10.0.0.7", tags=("t",)),
+        instance(catalog_names.label("_foo"), "a", "10.0.0.7", tags=("t",)),
         instance("discovery", "n1", "10.9.0.1", namespace="system", ports={"raft": 8300}, hostname="n1"),
         instance("discovery", "n2", "10.9.0.2", namespace="system", ports={"raft": 8300}, hostname="n2"),
     )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from discovery.reserved_keys.prepared_queries import TemplateError, render_template
+from discovery.base.reserved_keys.prepared_queries import TemplateError, render_template
 
 
 def render(text: str) -> str:

@@ -12,15 +12,15 @@ from pathlib import Path
 import dns.update
 import pytest
 
-from discovery.dns.primary.handler import KeyFiles, TsigHandler
-from discovery.dns.primary.journal import JournaledZone
+from discovery.base.credentials.tsig_keyfile import Key
 from discovery.dns.protocol import codes, tsig
 from discovery.dns.server.deferred import DeferringServer
 from discovery.dns.transport.loop import Loop
 from discovery.dns.transport.tcp import TcpServer
 from discovery.dns.zone.origin import Origin
 from discovery.dns.zone.settings import DnsSettings
-from discovery.security.tsig_keyfile import Key
+from discovery.integrations.dns_primary.handler import KeyFiles, TsigHandler
+from discovery.integrations.dns_primary.journal import JournaledZone
 from harness.fakes.dns_case import Registry, instance, query_packet, responder
 from harness.fakes.dns_worker import framed
 from tests.unit.dns.test_fuzz import Mutator

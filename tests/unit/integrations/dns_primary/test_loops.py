@@ -6,12 +6,12 @@ import random
 
 import pytest
 
+from discovery.base.model import Mirror, Policy, Service
 from discovery.dns.lookup.answer import resolve
-from discovery.dns.primary import transfer
 from discovery.dns.protocol import codes, name
-from discovery.model import Mirror, Policy, Service
+from discovery.integrations.dns_primary import transfer
 from harness.fakes.dns_case import instance
-from tests.unit.dns.primary.test_transfer import TRANSFER_ORIGIN, change, make_zone, rows, soa_row
+from tests.unit.integrations.dns_primary.test_transfer import TRANSFER_ORIGIN, change, make_zone, rows, soa_row
 
 SVC = "default.svc.cluster.local"
 

@@ -8,13 +8,13 @@ import itertools
 import dns.update
 import pytest
 
-from discovery import feature_levels
-from discovery.command import Register
+from discovery.base import feature_levels
+from discovery.base.command import Register
+from discovery.base.model import Instance
+from discovery.cluster.feed import frames
 from discovery.dns.protocol import codes
 from discovery.dns.zone.settings import DnsSettings
-from discovery.feed import frames
-from discovery.model import Instance
-from discovery.node.dns_updates import UpdateHandler
+from discovery.integrations.dns_primary.node_updates import UpdateHandler
 from harness.waiting import until
 
 PAIRS = 10

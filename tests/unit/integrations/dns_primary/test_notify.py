@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery.dns.primary.notify import DELAY_S, INTERVAL_S, RETRY_S_MAX, NotifySchedule
+from discovery.integrations.dns_primary.notify import DELAY_S, INTERVAL_S, RETRY_S_MAX, NotifySchedule
 
 
 @given(st.lists(st.tuples(st.floats(0, 3), st.booleans()), min_size=1, max_size=30))

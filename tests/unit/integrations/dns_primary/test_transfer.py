@@ -9,16 +9,16 @@ import pytest
 from hypothesis import assume, example, given, settings
 from hypothesis import strategies as st
 
-from discovery import limits
+from discovery.base import limits
+from discovery.base.model import Instance, Policy, Port, Service
 from discovery.dns.lookup.answer import resolve
-from discovery.dns.primary import records, transfer
-from discovery.dns.primary.journal import JournaledZone, JournalOverrun
 from discovery.dns.protocol import codes, name
 from discovery.dns.protocol.message import TC, TCP_BYTES_MAX, parse_query
 from discovery.dns.protocol.sections import RRSet
 from discovery.dns.zone.origin import Origin
 from discovery.dns.zone.settings import DnsSettings
-from discovery.model import Instance, Policy, Port, Service
+from discovery.integrations.dns_primary import records, transfer
+from discovery.integrations.dns_primary.journal import JournaledZone, JournalOverrun
 from harness.fakes.dns_case import Registry, instance, query_packet
 from harness.scale import scaled
 from tests.unit.dns.zone.test_catalog import QUESTIONS, STEPS, apply

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import random
 
-from discovery.dns.primary import transfer
-from discovery.dns.primary.journal import JournaledZone
+from discovery.base.model import Policy, Service
 from discovery.dns.protocol import codes, name, presentation
-from discovery.model import Policy, Service
+from discovery.integrations.dns_primary import transfer
+from discovery.integrations.dns_primary.journal import JournaledZone
 from harness.fakes.dns_case import instance
-from tests.unit.dns.primary.test_transfer import TRANSFER_ORIGIN, change, make_zone, rows, soa_row
+from tests.unit.integrations.dns_primary.test_transfer import TRANSFER_ORIGIN, change, make_zone, rows, soa_row
 
 WEB = "web.default.svc.cluster.local"
 

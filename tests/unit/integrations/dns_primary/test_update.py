@@ -10,13 +10,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from discovery import limits
-from discovery.command import Deregister, Register
-from discovery.dns.primary import records, update
+from discovery.base import limits
+from discovery.base.command import Deregister, Register
+from discovery.base.model import Check, Checks, Instance, InstanceRecord, Policy, Port, Service
+from discovery.base.reserved_keys import catalog_names
 from discovery.dns.protocol import codes
 from discovery.dns.zone.settings import DnsSettings
-from discovery.model import Check, Checks, Instance, InstanceRecord, Policy, Port, Service
-from discovery.reserved_keys import consul_names
+from discovery.integrations.dns_primary import records, update
 from harness.fakes.dns_case import Registry, instance
 
 ORIGIN = records.transfer_origin("cluster.local", DnsSettings())
@@ -388,7 +388,7 @@ def test_srv_at_service_name_sets_and_deletes_the_unnamed_port() -> None:
 
 
 def test_prerequisite_that_a_consul_service_satisfies_depends_on_it() -> None:
-    label = consul_names.label("my_db")
+    label = catalog_names.label("my_db")
     registry = Registry().put(instance(label, "a", "10.0.0.2"))
     request = message()
     request.present("my_db.default.svc", "A")

@@ -13,16 +13,16 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
-from discovery import limits
-from discovery.api.envoy import rest
-from discovery.api.envoy.endpoints import assignment, groups, resources
-from discovery.api.envoy.endpoints.assignment import AssignmentCache, cache_of
-from discovery.api.envoy.endpoints.resources import parse
-from discovery.api.envoy.xds import messages
-from discovery.command import Deregister, Put, PutToken, SetService, SetStatus
-from discovery.model import STATUSES, Instance, Policy, Port, Service
-from discovery.security import tokens
-from discovery.traffic.selection import Position
+from discovery.base import limits
+from discovery.base.command import Deregister, Put, PutToken, SetService, SetStatus
+from discovery.base.credentials import tokens
+from discovery.base.model import STATUSES, Instance, Policy, Port, Service
+from discovery.base.traffic.selection import Position
+from discovery.integrations.envoy import rest
+from discovery.integrations.envoy.endpoints import assignment, groups, resources
+from discovery.integrations.envoy.endpoints.assignment import AssignmentCache, cache_of
+from discovery.integrations.envoy.endpoints.resources import parse
+from discovery.integrations.envoy.xds import messages
 from harness.api.registry import MemoryRegistry
 from harness.api.server import serving
 from harness.scale import scaled

@@ -17,8 +17,8 @@ from envoy.extensions.transport_sockets.tls.v3.tls_pb2 import UpstreamTlsContext
 from envoy.extensions.upstreams.http.v3 import http_protocol_options_pb2
 from google.protobuf import json_format
 
-from discovery.api.envoy.xds import messages
 from discovery.cli.root import group
+from discovery.integrations.envoy.xds import messages
 
 # The parser needs their types.
 EXTENSIONS = router_pb2, http_connection_manager_pb2, http_protocol_options_pb2, preserve_case_pb2

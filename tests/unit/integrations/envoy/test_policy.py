@@ -8,14 +8,14 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
-from discovery.api.envoy.endpoints import groups, policy_layout, resources
-from discovery.api.envoy.endpoints.assignment import AssignmentCache
-from discovery.api.envoy.endpoints.plan import Kind, Role, plan
-from discovery.api.envoy.xds import messages
-from discovery.command import Deregister, SetService
-from discovery.model import Instance, Mirror, Policy, Port, Service
-from discovery.traffic import selection
-from discovery.traffic.selection import Position, Profile
+from discovery.base.command import Deregister, SetService
+from discovery.base.model import Instance, Mirror, Policy, Port, Service
+from discovery.base.traffic import selection
+from discovery.base.traffic.selection import Position, Profile
+from discovery.integrations.envoy.endpoints import groups, policy_layout, resources
+from discovery.integrations.envoy.endpoints.assignment import AssignmentCache
+from discovery.integrations.envoy.endpoints.plan import Kind, Role, plan
+from discovery.integrations.envoy.xds import messages
 from harness.checkers import assignments
 
 HTTP = (Port("http", 80),)

@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery import limits
-from discovery.api.envoy.endpoints.resources import TYPE, ResourceName, parse
-from discovery.errors import InvalidInput
-from discovery.store import Store
+from discovery.base import limits
+from discovery.base.errors import InvalidInput
+from discovery.cluster.store import Store
+from discovery.integrations.envoy.endpoints.resources import TYPE, ResourceName, parse
 
 PATH = "/v3/discovery:endpoints"
 SERVICE = "/api/v1/namespaces/default/services/web"

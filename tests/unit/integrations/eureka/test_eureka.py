@@ -16,18 +16,18 @@ from xml.etree import ElementTree
 
 import pytest
 
-from discovery import limits
 from discovery.api.edge.forwarder import Link
 from discovery.api.edge.upstream import Upstream
-from discovery.api.eureka import fetches, listing, mapping, overflow
 from discovery.api.http import log_limit
+from discovery.base import limits
+from discovery.base.command import Deregister, Evict, PutToken
+from discovery.base.credentials import tokens
+from discovery.base.errors import NotApplied
+from discovery.base.reserved_keys.agents import AgentInfo
+from discovery.base.validation import instance_rules
 from discovery.client.servers import to_list
-from discovery.command import Deregister, Evict, PutToken
-from discovery.errors import NotApplied
-from discovery.reserved_keys.agents import AgentInfo
-from discovery.security import tokens
-from discovery.store import Store
-from discovery.validation import instance_rules
+from discovery.cluster.store import Store
+from discovery.integrations.eureka import fetches, listing, mapping, overflow
 from harness.api.registry import MemoryRegistry
 from harness.api.server import Client, serving
 from harness.eureka.differential import LOOSE

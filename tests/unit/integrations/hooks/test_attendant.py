@@ -16,10 +16,10 @@ from typing import Any
 import pytest
 
 from discovery.client import profile
-from discovery.containers.hooks.attendant import Attendant
-from discovery.containers.hooks.records import Record, RecordDirectory
-from discovery.containers.hooks.tracked_container import IDLE_S, ClientPool, TrackedContainer
 from discovery.containers.linux import liveness
+from discovery.integrations.hooks.attendant import Attendant
+from discovery.integrations.hooks.records import Record, RecordDirectory
+from discovery.integrations.hooks.tracked_container import IDLE_S, ClientPool, TrackedContainer
 from harness.fakes import http_server
 from harness.waiting import eventually
 

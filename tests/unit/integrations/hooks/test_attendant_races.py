@@ -7,9 +7,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from discovery.containers.hooks import attendant
-from discovery.containers.hooks.records import Record, RecordDirectory
 from discovery.containers.linux import liveness
+from discovery.integrations.hooks import attendant
+from discovery.integrations.hooks.records import Record, RecordDirectory
 
 NETNS = "/proc/self/ns/net"
 

@@ -18,12 +18,12 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from discovery import limits
-from discovery.cli.cni import dispatch
-from discovery.containers.hooks import cni_commands, cni_config, cni_protocol, log, notify
-from discovery.containers.hooks.records import Record, RecordDirectory
+from discovery.base import limits
+from discovery.base.system import atomic_file
 from discovery.containers.model import services
-from discovery.system import atomic_file
+from discovery.integrations.hooks import cni_commands, cni_config, cni_protocol, log, notify
+from discovery.integrations.hooks.cni import dispatch
+from discovery.integrations.hooks.records import Record, RecordDirectory
 from harness.cluster.nodes import free_port
 from harness.fakes.full_disk import open_full
 

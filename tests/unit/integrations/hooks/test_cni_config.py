@@ -12,9 +12,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery.containers.hooks import cni_config, cni_protocol
-from discovery.containers.hooks.cni_protocol import CniError
 from discovery.containers.model import labels
+from discovery.integrations.hooks import cni_config, cni_protocol
+from discovery.integrations.hooks.cni_protocol import CniError
 
 CONFIG: dict[str, Any] = {"cniVersion": "1.0.0", "name": "pods", "type": "discovery-cni"}
 

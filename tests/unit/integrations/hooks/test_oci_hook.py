@@ -15,12 +15,11 @@ from typing import Any
 
 import pytest
 
-from discovery.cli import oci_hook
-from discovery.cli.oci_hook import Options, handle
-from discovery.containers.hooks import log, notify
-from discovery.containers.hooks.records import RecordDirectory
+from discovery.base.system import atomic_file
 from discovery.containers.linux import liveness
-from discovery.system import atomic_file
+from discovery.integrations.hooks import log, notify, oci_hook
+from discovery.integrations.hooks.oci_hook import Options, handle
+from discovery.integrations.hooks.records import RecordDirectory
 from harness.fakes.full_disk import open_full
 
 STATE: dict[str, Any] = {
@@ -192,7 +191,7 @@ def test_hook_imports_no_heavy_modules(records: RecordDirectory) -> None:
         "asyncio",
         "aiohttp",
         "subprocess",
-        "discovery.model",
+        "discovery.base.model",
     }
 
 

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from discovery.containers.hooks import notify, records
-from discovery.containers.hooks.records import InvalidRecord, Record, RecordDirectory, record_key
+from discovery.integrations.hooks import notify, records
+from discovery.integrations.hooks.records import InvalidRecord, Record, RecordDirectory, record_key
 
 WEB = Record("web-0", {"discovery.service": "web"}, ["http://n1"], pid=42, began=7)
 

@@ -17,12 +17,12 @@ from aiohttp import web
 from cryptography.hazmat.primitives import serialization
 from msgspec.structs import replace
 
-from discovery import limits
-from discovery.access import token_lifecycle
-from discovery.api.login import exchange, issuers, key_urls
-from discovery.command import Delete, Put, PutToken, ReplaceToken, Stage, Switch
-from discovery.security import tokens
-from discovery.store import Store
+from discovery.base import limits
+from discovery.base.access import token_lifecycle
+from discovery.base.command import Delete, Put, PutToken, ReplaceToken, Stage, Switch
+from discovery.base.credentials import tokens
+from discovery.cluster.store import Store
+from discovery.integrations.login import exchange, issuers, key_urls
 from harness.api.server import Client, bound_socket, serving
 from harness.cluster import certificates
 from harness.jwts import AUDIENCE, ISSUER, Signer

@@ -6,8 +6,8 @@ import random
 
 import pytest
 
-from discovery.api.login import rules
-from discovery.reserved_keys import consul_names, issuer_rules
+from discovery.base.reserved_keys import catalog_names, issuer_rules
+from discovery.integrations.login import rules
 from harness.jwts import ISSUER
 
 POD = {"sub": "web", "kubernetes.io": {"namespace": "shop", "serviceaccount": {"name": "web"}}}
@@ -138,6 +138,6 @@ def test_mapped_claim_grants_at_most_the_one_service_of_that_name(service):
         name = "".join(rng.choices(parts, k=rng.randrange(4)))
         for permission in rules.grant([rule], {"x": name}).permissions:
             granted += 1
-            assert permission == f"register:default/{consul_names.label(service.format(x=name))}"
+            assert permission == f"register:default/{catalog_names.label(service.format(x=name))}"
             assert rules.may_have_granted(rule, permission)
     assert granted > 200

@@ -8,12 +8,12 @@ from collections.abc import Callable
 
 import pytest
 
-from discovery.sync.cluster.remote import Remote
-from discovery.sync.consul.writer import _Changes
-from discovery.sync.engine.model import Owner
-from discovery.sync.engine.records import Scope
-from discovery.sync.engine.telemetry import Telemetry
-from discovery.sync.kubernetes.export.copies import Services
+from discovery.integrations.syncs.cluster.remote import Remote
+from discovery.integrations.syncs.consul.writer import _Changes
+from discovery.integrations.syncs.engine.model import Owner
+from discovery.integrations.syncs.engine.records import Scope
+from discovery.integrations.syncs.engine.telemetry import Telemetry
+from discovery.integrations.syncs.kubernetes.export.copies import Services
 
 REASONS = ("reset", "closed", "reset", "closed")
 

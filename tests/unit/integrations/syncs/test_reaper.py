@@ -9,11 +9,11 @@ from typing import Any
 import msgspec
 import pytest
 
-from discovery import command, errors
-from discovery.model import Policy, Service
-from discovery.node.sync_reaper import SyncReaper
-from discovery.reserved_keys import sync_keys
-from discovery.store import Store
+from discovery.base import command, errors
+from discovery.base.model import Policy, Service
+from discovery.base.reserved_keys import sync_keys
+from discovery.cluster.store import Store
+from discovery.integrations.syncs.reaper import SyncReaper
 from harness.api.registry import MemoryRegistry
 
 VIRTUAL = Service("shop", "web", "virtual", ("10.96.0.1",))

@@ -6,8 +6,8 @@ import json
 
 import pytest
 
-from discovery.command import PutToken
-from discovery.security import tokens
+from discovery.base.command import PutToken
+from discovery.base.credentials import tokens
 from harness.api.server import serving
 
 PREFIX = "sync/kubernetes-export/blue/"

@@ -9,23 +9,23 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from discovery import feature_levels, limits
-from discovery.access import host_tokens
+from discovery.base import feature_levels, limits
+from discovery.base.access import host_tokens
+from discovery.base.command import Deregister, MarkPorts, PortState, PutToken
+from discovery.base.credentials import tokens
+from discovery.base.errors import NotFound
+from discovery.base.traffic import reach, traefik
 from discovery.client.async_http import AsyncClient
-from discovery.command import Deregister, MarkPorts, PortState, PutToken
+from discovery.cluster.feed.edge_frames import LEVEL_HEADER
+from discovery.cluster.registry import traefik_board
+from discovery.cluster.registry.traefik_board import TraefikBoard
+from discovery.cluster.store import Store
 from discovery.containers.model import address
 from discovery.containers.model.desired import Options, desired_state
 from discovery.containers.tracker import traefik_reporter
 from discovery.containers.tracker.reconciler import Reconciler
 from discovery.containers.tracker.tasks import TrackerTasks
 from discovery.containers.tracker.telemetry import Telemetry
-from discovery.errors import NotFound
-from discovery.feed.edge_frames import LEVEL_HEADER
-from discovery.registry import traefik_board
-from discovery.registry.traefik_board import TraefikBoard
-from discovery.security import tokens
-from discovery.store import Store
-from discovery.traffic import reach, traefik
 from harness.api.reads import describe
 from harness.api.server import Client, serving
 from harness.containers import samples

@@ -12,10 +12,10 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from discovery import limits, model
-from discovery.sync.engine.model import Body
-from discovery.sync.kubernetes.export import readiness
-from discovery.sync.kubernetes.export.instances import (
+from discovery.base import limits, model
+from discovery.integrations.syncs.engine.model import Body
+from discovery.integrations.syncs.kubernetes.export import readiness
+from discovery.integrations.syncs.kubernetes.export.instances import (
     HTTP_PROTOCOLS,
     NAME_CHARS_MAX,
     PROTOCOL_META,
@@ -25,8 +25,8 @@ from discovery.sync.kubernetes.export.instances import (
     family,
     label,
 )
-from discovery.sync.kubernetes.export.readiness import Offer
-from discovery.sync.kubernetes.objects import Resource
+from discovery.integrations.syncs.kubernetes.export.readiness import Offer
+from discovery.integrations.syncs.kubernetes.objects import Resource
 
 DUAL_STACK: Final = "PreferDualStack"
 """The policy that gives a Service a cluster IP of each family that the cluster has."""

@@ -6,13 +6,18 @@ import threading
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple, Protocol
 
-from discovery.sync.cluster.changes import instance_path, settings_path
-from discovery.sync.cluster.remote import Json, Remote
-from discovery.sync.engine.model import Body, Outage
-from discovery.sync.kubernetes.client import Item
-from discovery.sync.kubernetes.export.instances import ExportedSettings, Instance, read_instance, read_settings
-from discovery.sync.kubernetes.export.plan import Ref, names_itself, owner
-from discovery.sync.kubernetes.objects import KINDS, Resource
+from discovery.integrations.syncs.cluster.changes import instance_path, settings_path
+from discovery.integrations.syncs.cluster.remote import Json, Remote
+from discovery.integrations.syncs.engine.model import Body, Outage
+from discovery.integrations.syncs.kubernetes.client import Item
+from discovery.integrations.syncs.kubernetes.export.instances import (
+    ExportedSettings,
+    Instance,
+    read_instance,
+    read_settings,
+)
+from discovery.integrations.syncs.kubernetes.export.plan import Ref, names_itself, owner
+from discovery.integrations.syncs.kubernetes.objects import KINDS, Resource
 
 Entry = tuple[str, Instance | ExportedSettings | None]
 

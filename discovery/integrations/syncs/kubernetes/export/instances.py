@@ -8,10 +8,10 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from discovery.access import mesh
-from discovery.reserved_keys import consul_names
-from discovery.sync.engine.model import CLUSTER_META_KEY
-from discovery.traffic import selection
+from discovery.base.access import mesh
+from discovery.base.reserved_keys import catalog_names
+from discovery.base.traffic import selection
+from discovery.integrations.syncs.engine.model import CLUSTER_META_KEY
 
 NAME_CHARS_MAX: Final = 63
 HTTP_PROTOCOLS: Final = ("http", "http2", "grpc")
@@ -32,7 +32,7 @@ class Port(NamedTuple):
 
 
 class Instance(NamedTuple):
-    """The exportable part of an instance. It is a :class:`discovery.traffic.selection.Candidate`.
+    """The exportable part of an instance. It is a :class:`discovery.base.traffic.selection.Candidate`.
 
     Args:
         addresses: at most one per family. Without any, it is not exported, but it may still be the primary.
@@ -104,7 +104,7 @@ def read_instance(view: Mapping[str, Any]) -> Instance:
         addresses=addresses if ports else (),
         ports=ports,
         notes=tuple(notes),
-        spelling=origin.get("name") or meta.get(consul_names.SPELLING_META, ""),
+        spelling=origin.get("name") or meta.get(catalog_names.SPELLING_META, ""),
         is_plain_tcp=protocol == "tcp",
     )
 

@@ -16,13 +16,13 @@ from typing import Annotated, Final, Literal, NamedTuple
 
 import msgspec
 
-from discovery import model
-from discovery.reserved_keys import sync_keys
-from discovery.sync.engine.model import Body
-from discovery.sync.kubernetes.export import convert, slices
-from discovery.sync.kubernetes.export.convert import Wanted
-from discovery.sync.kubernetes.export.instances import ExportedSettings, Instance, Port, family
-from discovery.sync.kubernetes.objects import (
+from discovery.base import model
+from discovery.base.reserved_keys import sync_keys
+from discovery.integrations.syncs.engine.model import Body
+from discovery.integrations.syncs.kubernetes.export import convert, slices
+from discovery.integrations.syncs.kubernetes.export.convert import Wanted
+from discovery.integrations.syncs.kubernetes.export.instances import ExportedSettings, Instance, Port, family
+from discovery.integrations.syncs.kubernetes.objects import (
     CUSTOM_RESOURCES,
     KINDS,
     OBJECT_ANNOTATION,

@@ -1,4 +1,4 @@
-"""Decide which endpoints are ready, by the rule that DNS uses (:mod:`discovery.traffic.selection`). No I/O.
+"""Decide which endpoints are ready, by the rule that DNS uses (:mod:`discovery.base.traffic.selection`). No I/O.
 
 A slice serves callers in all places, so the rule gets no client position.
 """
@@ -9,9 +9,9 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from discovery.model import Policy
-from discovery.sync.kubernetes.export.instances import ExportedSettings, Instance, Port, family
-from discovery.traffic import health, selection
+from discovery.base.model import Policy
+from discovery.base.traffic import health, selection
+from discovery.integrations.syncs.kubernetes.export.instances import ExportedSettings, Instance, Port, family
 
 
 class Offer(NamedTuple):

@@ -12,10 +12,10 @@ import itertools
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from discovery import limits
-from discovery.sync.engine.model import Body
-from discovery.sync.kubernetes.export.convert import Wanted
-from discovery.sync.kubernetes.objects import SERVICE_NAME_LABEL
+from discovery.base import limits
+from discovery.integrations.syncs.engine.model import Body
+from discovery.integrations.syncs.kubernetes.export.convert import Wanted
+from discovery.integrations.syncs.kubernetes.objects import SERVICE_NAME_LABEL
 
 MIGRATING_ANNOTATION: Final = "discovery/migrating"
 """The annotation of a slice that shares endpoints with an obsolete one.

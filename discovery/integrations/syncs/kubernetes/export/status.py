@@ -10,15 +10,15 @@ from typing import Final
 from msgspec.structs import replace
 from prometheus_client.core import GaugeMetricFamily, Metric
 
-from discovery import limits
-from discovery.reserved_keys.sync_keys import ExportReport
-from discovery.sync.engine.leases import Leases
-from discovery.sync.engine.model import Coverage, Owner, SourceHealth, excerpt
-from discovery.sync.engine.observer import Observer
-from discovery.sync.engine.registry import RegistryClient
-from discovery.sync.engine.source_status import Staleness
-from discovery.sync.engine.tasks import TaskContext
-from discovery.sync.kubernetes.export.writer import Exporter
+from discovery.base import limits
+from discovery.base.reserved_keys.sync_keys import ExportReport
+from discovery.integrations.syncs.engine.leases import Leases
+from discovery.integrations.syncs.engine.model import Coverage, Owner, SourceHealth, excerpt
+from discovery.integrations.syncs.engine.observer import Observer
+from discovery.integrations.syncs.engine.registry import RegistryClient
+from discovery.integrations.syncs.engine.source_status import Staleness
+from discovery.integrations.syncs.engine.tasks import TaskContext
+from discovery.integrations.syncs.kubernetes.export.writer import Exporter
 
 STATUS_INTERVAL_S: Final = 0.5
 REPORT_INTERVAL_S: Final = 2.0

@@ -17,23 +17,23 @@ from collections.abc import Iterable
 from http import HTTPStatus
 from typing import Final
 
-from discovery import model
-from discovery.reserved_keys import sync_keys
-from discovery.retry.backoff import retry_delay_s
-from discovery.retry.server_list import RESTORED_REVISION
-from discovery.sync.cluster.follower import Follower
-from discovery.sync.cluster.remote import HISTORY, Remote
-from discovery.sync.engine.model import Body, Owner, SourceUnavailable, excerpt
-from discovery.sync.engine.registry import PermanentError, RegistryClient
-from discovery.sync.engine.tasks import TaskContext, start_loop
-from discovery.sync.engine.work_queue import WorkQueue
-from discovery.sync.kubernetes import client
-from discovery.sync.kubernetes.export.copies import Objects, Services, Stored
-from discovery.sync.kubernetes.export.plan import FAMILY_REMEDY, ExportPlan, Ref, Target, Write, plan
-from discovery.sync.kubernetes.objects import CUSTOM_RESOURCES, KINDS, Resource
-from discovery.sync.kubernetes.reflector import Reflector
-from discovery.sync.kubernetes.transport import ApiConfig, ApiServerError
-from discovery.traffic import selection
+from discovery.base import model
+from discovery.base.reserved_keys import sync_keys
+from discovery.base.retry.backoff import retry_delay_s
+from discovery.base.retry.server_list import RESTORED_REVISION
+from discovery.base.traffic import selection
+from discovery.integrations.syncs.cluster.follower import Follower
+from discovery.integrations.syncs.cluster.remote import HISTORY, Remote
+from discovery.integrations.syncs.engine.model import Body, Owner, SourceUnavailable, excerpt
+from discovery.integrations.syncs.engine.registry import PermanentError, RegistryClient
+from discovery.integrations.syncs.engine.tasks import TaskContext, start_loop
+from discovery.integrations.syncs.engine.work_queue import WorkQueue
+from discovery.integrations.syncs.kubernetes import client
+from discovery.integrations.syncs.kubernetes.export.copies import Objects, Services, Stored
+from discovery.integrations.syncs.kubernetes.export.plan import FAMILY_REMEDY, ExportPlan, Ref, Target, Write, plan
+from discovery.integrations.syncs.kubernetes.objects import CUSTOM_RESOURCES, KINDS, Resource
+from discovery.integrations.syncs.kubernetes.reflector import Reflector
+from discovery.integrations.syncs.kubernetes.transport import ApiConfig, ApiServerError
 
 logger: Final = logging.getLogger(__name__)
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from discovery.drill.report.evaluation import Limits, Observations, evaluate
-from discovery.drill.report.observations import Call, CallObservations, Span, WriteAttempt
+from discovery.cli.drill.report.evaluation import Limits, Observations, evaluate
+from discovery.cli.drill.report.observations import Call, CallObservations, Span, WriteAttempt
 
 FAILOVER = [Call(1, True), Call(4, True), Call(4.5, True, "timeout"), Call(6, True, "timeout"), Call(7)]
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from discovery.drill.report.evaluation import Limits, Measure, Observations, Removal, evaluate, lateness_goal
-from discovery.drill.report.observations import NO_ANSWER, SERVFAIL, Reply, Span, WriteAttempt
+from discovery.cli.drill.report.evaluation import Limits, Measure, Observations, Removal, evaluate, lateness_goal
+from discovery.cli.drill.report.observations import NO_ANSWER, SERVFAIL, Reply, Span, WriteAttempt
 
 NAME = "live0.drill.svc.cluster.local"
 EXPECTED = {NAME: frozenset({"10.9.0.1", "10.9.0.2"})}

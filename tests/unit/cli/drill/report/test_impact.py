@@ -5,12 +5,12 @@ from dataclasses import replace
 
 import pytest
 
-from discovery.drill.report.evaluation import Limits, Observations, evaluate
-from discovery.drill.report.html import to_html
-from discovery.drill.report.impact import Absence, AtRisk, Impact, InstanceHistory, Outage, Resource
-from discovery.drill.report.model import Report, Result, to_json
-from discovery.drill.report.observations import Reply, Span
-from discovery.drill.report.text import summary
+from discovery.cli.drill.report.evaluation import Limits, Observations, evaluate
+from discovery.cli.drill.report.html import to_html
+from discovery.cli.drill.report.impact import Absence, AtRisk, Impact, InstanceHistory, Outage, Resource
+from discovery.cli.drill.report.model import Report, Result, to_json
+from discovery.cli.drill.report.observations import Reply, Span
+from discovery.cli.drill.report.text import summary
 
 WEB = Resource("n1", "default/web/a")
 

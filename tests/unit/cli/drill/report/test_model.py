@@ -13,13 +13,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery.drill.report.evaluation import Measure, Observations
-from discovery.drill.report.html import to_html
-from discovery.drill.report.impact import Absence, AtRisk, Impact, Resource
-from discovery.drill.report.model import Report, Result, Timeline, build_timeline, to_json
-from discovery.drill.report.observations import NO_ANSWER, SERVFAIL, LeaderTerm, Mark, Reply, Span, WriteAttempt
-from discovery.drill.report.plot import badge_rows, to_svg, x
-from discovery.drill.report.text import summary, verdict
+from discovery.cli.drill.report.evaluation import Measure, Observations
+from discovery.cli.drill.report.html import to_html
+from discovery.cli.drill.report.impact import Absence, AtRisk, Impact, Resource
+from discovery.cli.drill.report.model import Report, Result, Timeline, build_timeline, to_json
+from discovery.cli.drill.report.observations import NO_ANSWER, SERVFAIL, LeaderTerm, Mark, Reply, Span, WriteAttempt
+from discovery.cli.drill.report.plot import badge_rows, to_svg, x
+from discovery.cli.drill.report.text import summary, verdict
 
 NAME = "live0.drill.svc.cluster.local"
 BAD = Measure("lost_writes", "Acknowledged writes lost", 2, "", 0, 0, "n1: k1, n1: k2")

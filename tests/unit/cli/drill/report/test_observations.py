@@ -6,8 +6,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery.drill.report.evaluation import Limits, Observations, evaluate
-from discovery.drill.report.observations import NO_ANSWER, EdgeObservations, Reply, Span, longest_gap, subtract_spans
+from discovery.cli.drill.report.evaluation import Limits, Observations, evaluate
+from discovery.cli.drill.report.observations import (
+    NO_ANSWER,
+    EdgeObservations,
+    Reply,
+    Span,
+    longest_gap,
+    subtract_spans,
+)
 
 moments = st.floats(0, 100)
 spans = st.tuples(moments, moments).map(lambda pair: Span(min(pair), max(pair)))

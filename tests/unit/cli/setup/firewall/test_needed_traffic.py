@@ -6,9 +6,9 @@ from ipaddress import ip_address, ip_interface
 
 import msgspec
 
+from discovery.base.config.schema import Config
 from discovery.cli.setup.firewall import check
 from discovery.cli.setup.firewall.traffic import DOCKER, Subnet, Surroundings, needed
-from discovery.config.schema import Config
 
 NODE = {"http": {"listen": ["10.0.0.1:8500", "127.0.0.1:8500"]}, "raft": {"listen": "10.0.0.1:8300"}}
 EDGE = {"edge": {"follow": ["https://10.0.0.2:8500"]}}

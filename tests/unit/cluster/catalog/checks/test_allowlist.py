@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from discovery.checks.allowlist import Allowlist, Privileges
-from discovery.reserved_keys.agents import Caller
+from discovery.base.reserved_keys.agents import Caller
+from discovery.cluster.catalog.checks.allowlist import Allowlist, Privileges
 
 EVERYWHERE = ("0.0.0.0/0", "::/0")
 

@@ -6,8 +6,8 @@ import json
 
 import pytest
 
-from discovery.checks.redaction import public_output, public_url, public_value
-from discovery.reserved_keys import consul_names
+from discovery.base.reserved_keys import catalog_names
+from discovery.cluster.catalog.checks.redaction import public_output, public_url, public_value
 
 
 @pytest.mark.parametrize(
@@ -39,8 +39,8 @@ def test_records_of_a_consul_check_lose_their_queries() -> None:
         url = f"http://db/h?{query}"
         return {"output": f"HTTP GET {url}: 200 OK", "definition": {"http": url, "monitor": {"HTTP": url}}}
 
-    key = f"{consul_names.CHECKS}web/a/c"
+    key = f"{catalog_names.CHECKS}web/a/c"
     assert json.loads(public_value(key, json.dumps(record("pssst")).encode())) == record("<hidden>")
     output = b"HTTP GET http://db/h?%s: \xff"
-    assert public_value(consul_names.output_key(key), output % b"pssst") == output % b"<hidden>"
+    assert public_value(catalog_names.output_key(key), output % b"pssst") == output % b"<hidden>"
     assert public_value("mine", output) == output

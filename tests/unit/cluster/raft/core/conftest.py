@@ -12,7 +12,7 @@ from pysyncobj import SyncObj, SyncObjConf, replicated
 from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
-from discovery.raft.core.syncobj_patch import frozen
+from discovery.cluster.raft.core.syncobj_patch import frozen
 
 
 class RecordingTransport(Transport):

@@ -9,14 +9,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery import limits
-from discovery.command import Note
-from discovery.errors import Conflict, CorruptData, InvalidInput, NotApplied, NotFound, OutcomeUnknown
-from discovery.raft.core import engine
-from discovery.raft.core.conf_change import ConfChanges
-from discovery.raft.core.syncobj import Core
-from discovery.raft.protocol import messages
-from discovery.raft.protocol.configuration import (
+from discovery.base import limits
+from discovery.base.command import Note
+from discovery.base.errors import Conflict, CorruptData, InvalidInput, NotApplied, NotFound, OutcomeUnknown
+from discovery.cluster.raft.core import engine
+from discovery.cluster.raft.core.conf_change import ConfChanges
+from discovery.cluster.raft.core.syncobj import Core
+from discovery.cluster.raft.protocol import messages
+from discovery.cluster.raft.protocol.configuration import (
     Add,
     Configuration,
     ConfigurationHistory,

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from discovery.errors import Unavailable
-from discovery.raft.protocol.messages import ReadIndex, ReadIndexReply
+from discovery.base.errors import Unavailable
+from discovery.cluster.raft.protocol.messages import ReadIndex, ReadIndexReply
 from harness.fakes.raft_network import FakeNetwork
 
 STEP_S = 0.05

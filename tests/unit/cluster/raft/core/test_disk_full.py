@@ -9,13 +9,13 @@ import random
 import msgspec
 import pytest
 
-from discovery import limits
-from discovery.errors import CorruptData, DiskFull
-from discovery.raft.core.disk_space import RECEIVE_EXPIRY_S, RECEIVE_POLL_S, SAVE_RETRY_S_MAX, DiskSpace
-from discovery.raft.core.install_snapshot import SnapshotInstaller
-from discovery.raft.core.replication import SnapshotTransfer
-from discovery.raft.protocol.messages import SnapshotChunk
-from discovery.raft.storage.wal import Wal
+from discovery.base import limits
+from discovery.base.errors import CorruptData, DiskFull
+from discovery.cluster.raft.core.disk_space import RECEIVE_EXPIRY_S, RECEIVE_POLL_S, SAVE_RETRY_S_MAX, DiskSpace
+from discovery.cluster.raft.core.install_snapshot import SnapshotInstaller
+from discovery.cluster.raft.core.replication import SnapshotTransfer
+from discovery.cluster.raft.protocol.messages import SnapshotChunk
+from discovery.cluster.raft.storage.wal import Wal
 from harness.fakes.raft_network import SMALL, FakeNetwork
 from harness.sim.disk import SimDisk
 

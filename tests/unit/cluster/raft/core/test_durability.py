@@ -5,8 +5,8 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from discovery.errors import CorruptData
-from discovery.raft.protocol import messages
+from discovery.base.errors import CorruptData
+from discovery.cluster.raft.protocol import messages
 from harness.fakes.raft_network import SMALL, FakeNetwork
 
 

@@ -7,8 +7,8 @@ from itertools import pairwise
 import msgspec
 import pytest
 
-from discovery.errors import NotApplied, OutcomeUnknown, Overloaded, TooLarge, Unavailable
-from discovery.raft.protocol import messages
+from discovery.base.errors import NotApplied, OutcomeUnknown, Overloaded, TooLarge, Unavailable
+from discovery.cluster.raft.protocol import messages
 from harness.fakes.raft_network import SMALL, FakeNetwork
 
 

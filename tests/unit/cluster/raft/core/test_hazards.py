@@ -7,15 +7,15 @@ import random
 import msgspec
 import pytest
 
-from discovery.command import Put, encode
-from discovery.errors import NotApplied
-from discovery.raft.core import engine, install_snapshot, replication
-from discovery.raft.core.proposals import Proposals
-from discovery.raft.core.syncobj import Core
-from discovery.raft.protocol import entries, messages
-from discovery.raft.protocol.types import InstallSnapshot
-from discovery.raft.storage import wal_format
-from discovery.raft.storage.wal import Wal
+from discovery.base.command import Put, encode
+from discovery.base.errors import NotApplied
+from discovery.cluster.raft.core import engine, install_snapshot, replication
+from discovery.cluster.raft.core.proposals import Proposals
+from discovery.cluster.raft.core.syncobj import Core
+from discovery.cluster.raft.protocol import entries, messages
+from discovery.cluster.raft.protocol.types import InstallSnapshot
+from discovery.cluster.raft.storage import wal_format
+from discovery.cluster.raft.storage.wal import Wal
 from harness.fakes.raft_network import SMALL, FakeNetwork
 from harness.sim.disk import SimDisk
 from harness.sim.node import SimNode

@@ -8,15 +8,15 @@ from pathlib import Path
 
 import pytest
 
-from discovery.command import Failure, Meta
-from discovery.command import decode as decode_command
-from discovery.errors import CorruptData
-from discovery.raft.protocol import messages
-from discovery.raft.protocol.entries import NO_OP
-from discovery.raft.storage.disk import RealDisk
-from discovery.raft.storage.snapshots import SnapshotStore
-from discovery.raft.storage.wal import Wal
-from discovery.store import Store
+from discovery.base.command import Failure, Meta
+from discovery.base.command import decode as decode_command
+from discovery.base.errors import CorruptData
+from discovery.cluster.raft.protocol import messages
+from discovery.cluster.raft.protocol.entries import NO_OP
+from discovery.cluster.raft.storage.disk import RealDisk
+from discovery.cluster.raft.storage.snapshots import SnapshotStore
+from discovery.cluster.raft.storage.wal import Wal
+from discovery.cluster.store import Store
 from harness.fakes.raft_network import FakeNetwork
 from harness.sim.disk import SimDisk
 

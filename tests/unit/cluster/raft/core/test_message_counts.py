@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from discovery.errors import Unavailable
-from discovery.raft.protocol.configuration import Add
-from discovery.raft.protocol.messages import AppendEntries, NextIndex, ReadIndex, ReadIndexReply
+from discovery.base.errors import Unavailable
+from discovery.cluster.raft.protocol.configuration import Add
+from discovery.cluster.raft.protocol.messages import AppendEntries, NextIndex, ReadIndex, ReadIndexReply
 from harness.fakes.raft_network import SMALL, FakeNetwork
 
 STREAM = 40

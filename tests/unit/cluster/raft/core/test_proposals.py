@@ -6,9 +6,9 @@ import tracemalloc
 
 import pytest
 
-from discovery.errors import NotApplied, OutcomeUnknown
-from discovery.raft.core.proposals import Proposals
-from discovery.raft.protocol.types import RaftSettings
+from discovery.base.errors import NotApplied, OutcomeUnknown
+from discovery.cluster.raft.core.proposals import Proposals
+from discovery.cluster.raft.protocol.types import RaftSettings
 
 DAY_S = 86_400.0
 

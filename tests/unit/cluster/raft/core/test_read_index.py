@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from discovery.raft.core.read_index import Confirmation, ConfirmationRounds
+from discovery.cluster.raft.core.read_index import Confirmation, ConfirmationRounds
 
 WAITER = Confirmation("token")
 

@@ -6,9 +6,9 @@ import copy
 
 import pytest
 
-from discovery.errors import CorruptData
-from discovery.raft.core.reverted_disk import RevertedDiskGuard
-from discovery.raft.protocol.messages import Reminder, RequestVote
+from discovery.base.errors import CorruptData
+from discovery.cluster.raft.core.reverted_disk import RevertedDiskGuard
+from discovery.cluster.raft.protocol.messages import Reminder, RequestVote
 from harness.fakes.raft_network import FakeNetwork
 
 

@@ -11,13 +11,13 @@ from pathlib import Path
 import pysyncobj
 import pytest
 
-from discovery.errors import ConfigError
-from discovery.raft.core import syncobj_patch
-from discovery.raft.protocol.messages import RequestVote
+from discovery.base.errors import ConfigError
+from discovery.cluster.raft.core import syncobj_patch
+from discovery.cluster.raft.protocol.messages import RequestVote
 from harness.dev.tree import product_files, relative, syntax_of, text_of
 from harness.fakes.raft_network import FakeNetwork
 
-ADAPTER = "discovery/raft/core/syncobj.py"
+ADAPTER = "discovery/cluster/raft/core/syncobj.py"
 
 
 def product_modules() -> dict[str, ast.Module]:
@@ -25,7 +25,7 @@ def product_modules() -> dict[str, ast.Module]:
     return {
         relative(path): syntax_of(path)
         for path in product_files()
-        if relative(path).startswith("discovery/raft/") or "syncobj" in text_of(path).lower()
+        if relative(path).startswith("discovery/cluster/raft/") or "syncobj" in text_of(path).lower()
     }
 
 
@@ -112,6 +112,7 @@ def test_pickle_is_disabled():
 
 def test_import_does_not_replace_inet_ntop():
     """Importing PySyncObj normally installs a Windows version of socket.inet_ntop, which raises on every call."""
-    code = "import discovery.raft.core.syncobj, socket; print(socket.inet_ntop(socket.AF_INET, bytes((10, 0, 0, 7))))"
+    code = "import discovery.cluster.raft.core.syncobj, socket\n"
+    code += "print(socket.inet_ntop(socket.AF_INET, bytes((10, 0, 0, 7))))"
     result = subprocess.run([sys.executable, "-P", "-c", code], capture_output=True, text=True, check=False)
     assert result.stdout == "10.0.0.7\n", result.stderr

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from discovery.raft.protocol.addresses import is_mismatch
-from discovery.raft.protocol.configuration import Update
+from discovery.cluster.raft.protocol.addresses import is_mismatch
+from discovery.cluster.raft.protocol.configuration import Update
 from harness.fakes.raft_network import FakeNetwork
 
 

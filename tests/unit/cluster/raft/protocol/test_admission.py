@@ -7,9 +7,9 @@ import random
 
 import pytest
 
-from discovery.errors import Conflict, NotFound
-from discovery.raft.protocol.admission import admit
-from discovery.raft.protocol.configuration import (
+from discovery.base.errors import Conflict, NotFound
+from discovery.cluster.raft.protocol.admission import admit
+from discovery.cluster.raft.protocol.configuration import (
     FORMER_MAX,
     Add,
     Admit,

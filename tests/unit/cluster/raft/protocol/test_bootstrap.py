@@ -7,11 +7,17 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from discovery.feature_levels import LEVEL
-from discovery.raft.protocol.bootstrap import Announcement, bootstrap_cluster, classify_peer, cluster_id, join_cluster
-from discovery.raft.protocol.configuration import Member
-from discovery.raft.protocol.identity import Identity
-from discovery.raft.storage.data_dir import FORMAT
+from discovery.base.feature_levels import LEVEL
+from discovery.cluster.raft.protocol.bootstrap import (
+    Announcement,
+    bootstrap_cluster,
+    classify_peer,
+    cluster_id,
+    join_cluster,
+)
+from discovery.cluster.raft.protocol.configuration import Member
+from discovery.cluster.raft.protocol.identity import Identity
+from discovery.cluster.raft.storage.data_dir import FORMAT
 from harness.scale import scaled
 
 IDS = ("n1", "n2", "n3")

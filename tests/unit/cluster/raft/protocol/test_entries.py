@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery.errors import InvalidInput
-from discovery.raft.protocol import entries
-from discovery.raft.protocol.entries import LogClock
+from discovery.base.errors import InvalidInput
+from discovery.cluster.raft.protocol import entries
+from discovery.cluster.raft.protocol.entries import LogClock
 from harness.fakes.raft_network import FakeNetwork
 
 HOUR_MS = 3_600_000

@@ -10,11 +10,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery import limits
-from discovery.errors import InvalidInput
-from discovery.raft.protocol import entries, messages
-from discovery.raft.protocol.messages import decode, encode, frame
-from discovery.raft.transport.connection import Connection
+from discovery.base import limits
+from discovery.base.errors import InvalidInput
+from discovery.cluster.raft.protocol import entries, messages
+from discovery.cluster.raft.protocol.messages import decode, encode, frame
+from discovery.cluster.raft.transport.connection import Connection
 
 numbers = st.integers(0, 2**63 - 1)
 blobs = st.binary(max_size=64)

@@ -8,10 +8,10 @@ import sys
 
 import pytest
 
-from discovery.errors import ConfigError, CorruptData
-from discovery.raft.protocol.configuration import Member
-from discovery.raft.protocol.identity import Identity
-from discovery.raft.storage.data_dir import FORMAT, DataDirectory
+from discovery.base.errors import ConfigError, CorruptData
+from discovery.cluster.raft.protocol.configuration import Member
+from discovery.cluster.raft.protocol.identity import Identity
+from discovery.cluster.raft.storage.data_dir import FORMAT, DataDirectory
 
 
 def test_new_directory_gets_a_persistent_incarnation(tmp_path):
@@ -45,7 +45,7 @@ def test_different_id_or_zone_is_a_configuration_error(tmp_path, node, zone, opt
 def test_second_process_is_refused_with_the_pid_of_the_first(tmp_path):
     directory = DataDirectory(tmp_path)
     code = (
-        "import sys; from pathlib import Path; from discovery.raft.storage.data_dir import DataDirectory;"
+        "import sys; from pathlib import Path; from discovery.cluster.raft.storage.data_dir import DataDirectory;"
         "DataDirectory(Path(sys.argv[1]))"
     )
     run = subprocess.run([sys.executable, "-c", code, str(tmp_path)], capture_output=True, text=True, check=False)

@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from discovery.errors import CorruptData
-from discovery.raft.storage.disk import RealDisk
-from discovery.raft.storage.snapshots import SnapshotStore, file_name
+from discovery.base.errors import CorruptData
+from discovery.cluster.raft.storage.disk import RealDisk
+from discovery.cluster.raft.storage.snapshots import SnapshotStore, file_name
 
 
 class MemoryDisk:

@@ -8,16 +8,16 @@ from pathlib import Path
 
 import msgspec
 
-from discovery import limits
-from discovery.raft.core import disk_space
-from discovery.raft.protocol.entries import NO_OP, REGULAR
-from discovery.raft.protocol.types import RaftSettings
-from discovery.raft.storage import snapshots, wal_format
-from discovery.raft.storage.snapshots import SnapshotStore
-from discovery.raft.storage.wal_format import PREFIX, SUFFIX, Batch, Segment
+from discovery.base import limits
+from discovery.cluster.raft.core import disk_space
+from discovery.cluster.raft.protocol.entries import NO_OP, REGULAR
+from discovery.cluster.raft.protocol.types import RaftSettings
+from discovery.cluster.raft.storage import snapshots, wal_format
+from discovery.cluster.raft.storage.snapshots import SnapshotStore
+from discovery.cluster.raft.storage.wal_format import PREFIX, SUFFIX, Batch, Segment
 from harness.sim.disk import SimDisk
 
-PAGE = (Path(__file__).parents[4] / "docs/internals/storage.md").read_text()
+PAGE = (Path(__file__).parents[5] / "docs/internals/storage.md").read_text()
 LAYOUT = r"^\| (\d+) \| (\d+|…) \| (.+?) \|$"
 
 

@@ -9,10 +9,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from discovery.errors import CorruptData
-from discovery.raft.storage import wal_format
-from discovery.raft.storage.disk import RealDisk
-from discovery.raft.storage.wal import Wal
+from discovery.base.errors import CorruptData
+from discovery.cluster.raft.storage import wal_format
+from discovery.cluster.raft.storage.disk import RealDisk
+from discovery.cluster.raft.storage.wal import Wal
 from harness.scale import scaled
 
 BLOCK = 512

@@ -11,8 +11,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery.raft.protocol.bootstrap import Announcement
-from discovery.raft.transport.handshake import Dialer, Hello, Listener, Refused, encode_announcement
+from discovery.cluster.raft.protocol.bootstrap import Announcement
+from discovery.cluster.raft.transport.handshake import Dialer, Hello, Listener, Refused, encode_announcement
 
 SECRET = b"sixteen bytes and more"
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from discovery import limits
-from discovery.raft.transport.pool import Transport
+from discovery.base import limits
+from discovery.cluster.raft.transport.pool import Transport
 
 FLOOD = 3 * limits.PEER_HANDSHAKES_MAX
 

@@ -6,10 +6,10 @@ import asyncio
 
 import pytest
 
-from discovery import limits
-from discovery.errors import NotFound, OutcomeUnknown, Overloaded, Unavailable
-from discovery.raft.protocol.messages import AppRequest, AppResponse
-from discovery.raft.transport.rpc import Rpc
+from discovery.base import limits
+from discovery.base.errors import NotFound, OutcomeUnknown, Overloaded, Unavailable
+from discovery.cluster.raft.protocol.messages import AppRequest, AppResponse
+from discovery.cluster.raft.transport.rpc import Rpc
 
 
 def linked():

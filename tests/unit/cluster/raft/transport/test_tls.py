@@ -9,10 +9,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from discovery import limits
-from discovery.raft.transport.handshake import Dialer, Listener, Refused
-from discovery.raft.transport.tls import RECORD_PREFIXES, TlsStream
-from discovery.security import server_tls
+from discovery.base import limits
+from discovery.base.credentials import server_tls
+from discovery.cluster.raft.transport.handshake import Dialer, Listener, Refused
+from discovery.cluster.raft.transport.tls import RECORD_PREFIXES, TlsStream
 from harness.cluster.certificates import Authority
 
 from .test_handshake import announcement, dialer, listener

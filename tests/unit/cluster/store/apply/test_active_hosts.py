@@ -5,10 +5,10 @@ import random
 import msgspec
 import pytest
 
-from discovery.command import Put, Revoke, SetHold, SetHostMaintenance, SetService, SetStatus, Stage, Switch
-from discovery.model import REPLICATED, Service
-from discovery.reserved_keys import project_keys
-from discovery.traffic.roles import Project
+from discovery.base.command import Put, Revoke, SetHold, SetHostMaintenance, SetService, SetStatus, Stage, Switch
+from discovery.base.model import REPLICATED, Service
+from discovery.base.reserved_keys import project_keys
+from discovery.base.traffic.roles import Project
 
 HOSTS = ("n1", "n2", "n3")
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from discovery import feature_levels, limits
-from discovery.command import Batch, Delete, Deregister, Grant, Guards, Meta, Put, SetStatus, encode
-from discovery.store import Store
+from discovery.base import feature_levels, limits
+from discovery.base.command import Batch, Delete, Deregister, Grant, Guards, Meta, Put, SetStatus, encode
+from discovery.cluster.store import Store
 from harness.commands import registration
 
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from discovery import limits
-from discovery.command import (
+from discovery.base import limits
+from discovery.base.command import (
     DeleteService,
     Deregister,
     Guarded,
@@ -17,7 +17,7 @@ from discovery.command import (
     SetStatus,
     Written,
 )
-from discovery.model import Port, Service
+from discovery.base.model import Port, Service
 
 
 def test_register_creates_instance_and_lease_in_one_revision(log):

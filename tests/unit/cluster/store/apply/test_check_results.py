@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from discovery import limits
-from discovery.command import ReportChecks, SetService
-from discovery.model import Check, Checks, Service, Verdict
+from discovery.base import limits
+from discovery.base.command import ReportChecks, SetService
+from discovery.base.model import Check, Checks, Service, Verdict
 
 CHECKED = Checks("n1", (Check("tcp", 80),))
 

@@ -7,9 +7,9 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from discovery import feature_levels
-from discovery.command import ReportChecks, SetHold, SetHostMaintenance, SetStatus
-from discovery.model import STATUSES, Check, Checks, Verdict
+from discovery.base import feature_levels
+from discovery.base.command import ReportChecks, SetHold, SetHostMaintenance, SetStatus
+from discovery.base.model import STATUSES, Check, Checks, Verdict
 
 WEB = ("default", "web", "web-0")
 CHECK = Check("http", 80, path="/")

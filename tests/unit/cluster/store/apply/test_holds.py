@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from discovery import feature_levels, limits
-from discovery.command import (
+from discovery.base import feature_levels, limits
+from discovery.base.command import (
     Delete,
     Evict,
     Grant,
@@ -24,12 +24,12 @@ from discovery.command import (
     Written,
     encode,
 )
-from discovery.model import Check, Checks, Mirror, Token, Verdict
-from discovery.reserved_keys import consul_names, core_keys
-from discovery.store import Store
-from discovery.store.snapshot.writer import NODE_ONLY
-from discovery.traffic import holds, meta_keys
-from discovery.traffic.reach import CONTAINER_ID
+from discovery.base.model import Check, Checks, Mirror, Token, Verdict
+from discovery.base.reserved_keys import catalog_names, core_keys
+from discovery.base.traffic import holds, meta_keys
+from discovery.base.traffic.reach import CONTAINER_ID
+from discovery.cluster.store import Store
+from discovery.cluster.store.snapshot.writer import NODE_ONLY
 
 WEB = ("default", "web", "web-0")
 COLUMNS = {"drain": 1, "host_drain": 1, "maintenance": 2, "host_maintenance": 3, "weight": 4}
@@ -131,7 +131,7 @@ EVENTS = {
 
 
 def manual_rows():
-    page = (Path(__file__).parents[4] / "docs/reference/holds.md").read_text()
+    page = (Path(__file__).parents[5] / "docs/reference/holds.md").read_text()
     table = page.partition("## States and events\n\n")[2].partition("\n\n")[0]
     return [line.strip("| ").split(" | ") for line in table.splitlines()[2:]]
 
@@ -360,7 +360,7 @@ def audit(log):
 
 
 def register_through_consul(log, **fields):
-    log(Put(core_keys.key(consul_names.SERVICES, "web", "web-0"), b"{}"))
+    log(Put(core_keys.key(catalog_names.SERVICES, "web", "web-0"), b"{}"))
     return register(log, **fields)
 
 

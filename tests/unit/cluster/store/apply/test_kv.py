@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from discovery import limits
-from discovery.command import Compare, Delete, Get, Grant, OpResult, Put, Txn, encode
-from discovery.model import KeyRecord
+from discovery.base import limits
+from discovery.base.command import Compare, Delete, Get, Grant, OpResult, Put, Txn, encode
+from discovery.base.model import KeyRecord
 
 
 def test_key_version_counts_writes(log):

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from discovery import limits
-from discovery.command import Checkpoint, Evict, Grant, Put, Revoke, StartHistory
+from discovery.base import limits
+from discovery.base.command import Checkpoint, Evict, Grant, Put, Revoke, StartHistory
 
 
 def effects(outcome):

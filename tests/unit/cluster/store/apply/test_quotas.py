@@ -8,8 +8,8 @@ from itertools import count
 import msgspec
 import pytest
 
-from discovery import feature_levels, limits
-from discovery.command import (
+from discovery.base import feature_levels, limits
+from discovery.base.command import (
     Batch,
     Delete,
     DeleteService,
@@ -33,13 +33,13 @@ from discovery.command import (
     Txn,
     encode,
 )
-from discovery.model import Check, Checks, Instance, InstanceRecord, KeyRecord, Port, Service, ServiceRecord, Token
-from discovery.store import Store
-from discovery.store.apply import batch, fixed_limits, kv
-from discovery.store.snapshot.writer import CONTENT, NODE_ONLY
-from discovery.store.tables.audit import KINDS, AuditRecord
-from discovery.store.tables.departures import Departure
-from discovery.store.tables.drains import Drain
+from discovery.base.model import Check, Checks, Instance, InstanceRecord, KeyRecord, Port, Service, ServiceRecord, Token
+from discovery.cluster.store import Store
+from discovery.cluster.store.apply import batch, fixed_limits, kv
+from discovery.cluster.store.snapshot.writer import CONTENT, NODE_ONLY
+from discovery.cluster.store.tables.audit import KINDS, AuditRecord
+from discovery.cluster.store.tables.departures import Departure
+from discovery.cluster.store.tables.drains import Drain
 from harness.commands import registration
 from harness.scale import scaled
 

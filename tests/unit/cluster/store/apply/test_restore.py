@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from discovery import feature_levels, limits
-from discovery.command import (
+from discovery.base import feature_levels, limits
+from discovery.base.command import (
     Delete,
     Evict,
     Failure,
@@ -25,12 +25,12 @@ from discovery.command import (
     Written,
     format_level,
 )
-from discovery.errors import Compacted, CorruptData
-from discovery.model import Instance, Port, Service
-from discovery.store import Store
-from discovery.store.apply.restore import STEP
-from discovery.store.snapshot import backup
-from discovery.store.snapshot.writer import LENGTH
+from discovery.base.errors import Compacted, CorruptData
+from discovery.base.model import Instance, Port, Service
+from discovery.cluster.store import Store
+from discovery.cluster.store.apply.restore import STEP
+from discovery.cluster.store.snapshot import backup
+from discovery.cluster.store.snapshot.writer import LENGTH
 from harness.scale import scaled
 
 ID = 5

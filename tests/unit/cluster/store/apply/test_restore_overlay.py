@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from discovery.command import Failure, Meta, Put, Stage, StartHistory, Written, encode
-from discovery.feature_levels import ROUTES
-from discovery.reserved_keys import overlay_blocks
-from discovery.store.snapshot import backup
+from discovery.base.command import Failure, Meta, Put, Stage, StartHistory, Written, encode
+from discovery.base.feature_levels import ROUTES
+from discovery.base.reserved_keys import overlay_blocks
+from discovery.cluster.store.snapshot import backup
 
 
 @pytest.mark.parametrize(("level", "outcome"), [(ROUTES - 1, Failure), (ROUTES, Written)])

@@ -7,9 +7,9 @@ import sys
 import pytest
 from msgspec.structs import replace
 
-from discovery import feature_levels, limits
-from discovery.access import host_tokens, join_token, token_lifecycle
-from discovery.command import (
+from discovery.base import feature_levels, limits
+from discovery.base.access import host_tokens, join_token, token_lifecycle
+from discovery.base.command import (
     DropToken,
     Failure,
     Meta,
@@ -22,11 +22,11 @@ from discovery.command import (
     Written,
     encode,
 )
-from discovery.model import Token
-from discovery.store import Store
-from discovery.store.snapshot import backup
-from discovery.store.snapshot.writer import NODE_ONLY
-from discovery.store.tables.state import Tables
+from discovery.base.model import Token
+from discovery.cluster.store import Store
+from discovery.cluster.store.snapshot import backup
+from discovery.cluster.store.snapshot.writer import NODE_ONLY
+from discovery.cluster.store.tables.state import Tables
 
 
 def token(name="web", expires_ms=0, **fields):

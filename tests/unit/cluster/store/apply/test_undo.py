@@ -6,9 +6,9 @@ import itertools
 
 import pytest
 
-from discovery import feature_levels
-from discovery.access import host_tokens, token_lifecycle
-from discovery.command import (
+from discovery.base import feature_levels
+from discovery.base.access import host_tokens, token_lifecycle
+from discovery.base.command import (
     DropToken,
     Failure,
     Put,
@@ -20,10 +20,10 @@ from discovery.command import (
     Switch,
     Written,
 )
-from discovery.model import Token
-from discovery.reserved_keys import core_keys
-from discovery.store.recovery import with_new_history
-from discovery.store.tables import lineage
+from discovery.base.model import Token
+from discovery.base.reserved_keys import core_keys
+from discovery.cluster.store.recovery import with_new_history
+from discovery.cluster.store.tables import lineage
 
 EDGE = "joined-edge-e1"
 _histories = (f"h{number}" for number in itertools.count())

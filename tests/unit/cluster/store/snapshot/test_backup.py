@@ -5,8 +5,8 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery.store.apply.restore import STEP
-from discovery.store.snapshot.backup import SERIALS_PER_S, restored_serial
+from discovery.cluster.store.apply.restore import STEP
+from discovery.cluster.store.snapshot.backup import SERIALS_PER_S, restored_serial
 
 DAY_S = 86_400
 NOW_S = 1_800_000_000

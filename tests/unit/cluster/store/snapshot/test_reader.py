@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import msgspec
 
-from discovery import feature_levels
-from discovery.command import Failure, Meta, encode
-from discovery.model import Check, Checks, Declared, Instance, Mirror, MirroredCheck, Port
-from discovery.store import Store
-from discovery.store.tables.interning import LoadInterner
+from discovery.base import feature_levels
+from discovery.base.command import Failure, Meta, encode
+from discovery.base.model import Check, Checks, Declared, Instance, Mirror, MirroredCheck, Port
+from discovery.cluster.store import Store
+from discovery.cluster.store.tables.interning import LoadInterner
 from harness.commands import registration
 
 SPEC = Instance("default", "web", "a", ("10.0.0.1",), (Port("http", 80),), tags=("blue",), meta=(("zone", "a"),))

@@ -9,12 +9,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery import limits
-from discovery.command import Checkpoint, Delete, Grant, Put, PutToken, SetService, SetStatus, StartHistory
-from discovery.errors import CorruptData
-from discovery.model import Port, Service, Token
-from discovery.store import Store
-from discovery.store.snapshot.writer import LENGTH
+from discovery.base import limits
+from discovery.base.command import Checkpoint, Delete, Grant, Put, PutToken, SetService, SetStatus, StartHistory
+from discovery.base.errors import CorruptData
+from discovery.base.model import Port, Service, Token
+from discovery.cluster.store import Store
+from discovery.cluster.store.snapshot.writer import LENGTH
 
 
 def fill(log):

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from discovery import limits
-from discovery.command import Delete, DeleteService, Put, SetService, SetStatus
-from discovery.errors import Compacted, Unavailable
-from discovery.model import Service
+from discovery.base import limits
+from discovery.base.command import Delete, DeleteService, Put, SetService, SetStatus
+from discovery.base.errors import Compacted, Unavailable
+from discovery.base.model import Service
 
 
 def test_changes_since_resumes_from_any_logged_revision(log):

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from discovery import feature_levels, limits
-from discovery.command import Deregister, Evict, Put, SetStatus, Stage, Switch, Written
-from discovery.reserved_keys.agents import liveness_key
-from discovery.store import Store
-from discovery.store.snapshot.writer import NODE_ONLY
+from discovery.base import feature_levels, limits
+from discovery.base.command import Deregister, Evict, Put, SetStatus, Stage, Switch, Written
+from discovery.base.reserved_keys.agents import liveness_key
+from discovery.cluster.store import Store
+from discovery.cluster.store.snapshot.writer import NODE_ONLY
 
 
 def add_on_host(log, id="web-0", host="e1"):

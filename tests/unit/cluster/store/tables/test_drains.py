@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from discovery import feature_levels, limits
-from discovery.command import Evict, Meta, Revoke, SetStatus, Stage, Switch, encode
-from discovery.store import Store
-from discovery.store.snapshot.reader import load
-from discovery.store.snapshot.writer import NODE_ONLY
+from discovery.base import feature_levels, limits
+from discovery.base.command import Evict, Meta, Revoke, SetStatus, Stage, Switch, encode
+from discovery.cluster.store import Store
+from discovery.cluster.store.snapshot.reader import load
+from discovery.cluster.store.snapshot.writer import NODE_ONLY
 
 
 @pytest.fixture

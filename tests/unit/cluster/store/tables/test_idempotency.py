@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from discovery import feature_levels, limits
-from discovery.command import (
+from discovery.base import feature_levels, limits
+from discovery.base.command import (
     Compare,
     Delete,
     Failure,
@@ -19,7 +19,7 @@ from discovery.command import (
     Txn,
     encode,
 )
-from discovery.store import Store
+from discovery.cluster.store import Store
 
 
 def test_retry_returns_stored_result(log):

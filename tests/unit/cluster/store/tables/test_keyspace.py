@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery.model import Change, KeyRecord
-from discovery.store.tables import sorted_index
-from discovery.store.tables.keyspace import Keyspace
+from discovery.base.model import Change, KeyRecord
+from discovery.cluster.store.tables import sorted_index
+from discovery.cluster.store.tables.keyspace import Keyspace
 
 KEYS = st.sampled_from([left + right for left in ("", "a", "b", "a/") for right in ("", "1", "2", "/")][1:])
 STEPS = st.lists(st.tuples(st.sampled_from(["put", "remove", "read", "compact", "rebuild_index"]), KEYS), max_size=60)

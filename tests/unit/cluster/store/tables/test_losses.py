@@ -6,11 +6,11 @@ import random
 
 import pytest
 
-from discovery import feature_levels, limits
-from discovery.command import Dismiss, Evict, Revoke, SetService, SetStatus
-from discovery.model import Service
-from discovery.registry.outages import Survey
-from discovery.store import Store
+from discovery.base import feature_levels, limits
+from discovery.base.command import Dismiss, Evict, Revoke, SetService, SetStatus
+from discovery.base.model import Service
+from discovery.cluster.registry.outages import Survey
+from discovery.cluster.store import Store
 
 
 def expire(log, id="web-0", last_heartbeat_ms=None):

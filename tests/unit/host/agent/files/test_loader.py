@@ -11,9 +11,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from discovery.agent.files import agent_settings, hcl, loader
-from discovery.agent.files.model import Name
-from discovery.config.schema import Agent, Checks, Config, Dns
+from discovery.base.config.schema import Agent, Checks, Config, Dns
+from discovery.host.agent.files import agent_settings, hcl, loader
+from discovery.host.agent.files.model import Name
 
 ARGS = ["sh", "-c", 'test "${MODE:-a}" = a \\\n # %{x}']
 SERVICE = {
@@ -263,7 +263,7 @@ def test_agent_settings_get_a_warning_until_the_option_is_set(load, tmp_path):
 
 def test_reading_files_does_not_import_the_http_server():
     """That import would triple the time that ``check-config`` takes."""
-    code = "import sys, discovery.agent.files.loader; sys.exit('aiohttp' in sys.modules)"
+    code = "import sys, discovery.host.agent.files.loader; sys.exit('aiohttp' in sys.modules)"
     assert subprocess.call([sys.executable, "-c", code]) == 0
 
 

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from discovery.agent.files import loader
+from discovery.host.agent.files import loader
 
 TOML = """
 [[services]]

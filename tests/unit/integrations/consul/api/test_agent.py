@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from discovery.command import Batch, Evict, Txn
-from discovery.registry import write_locks
-from discovery.reserved_keys.agents import liveness_key
+from discovery.base.command import Batch, Evict, Txn
+from discovery.base.reserved_keys.agents import liveness_key
+from discovery.cluster.registry import write_locks
 from harness.waiting import until
 
 WEB = {"Name": "web", "ID": "web-1", "Address": "10.0.0.7", "Port": 8080, "Tags": ["v1"], "Meta": {"version": "2"}}

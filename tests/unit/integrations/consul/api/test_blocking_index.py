@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from discovery import limits
-from discovery.command import Delete, Put
-from discovery.consul import index as catalog_index
-from discovery.reserved_keys import consul_names, core_keys
-from discovery.store import Store
+from discovery.base import limits
+from discovery.base.command import Delete, Put
+from discovery.base.reserved_keys import catalog_names, core_keys
+from discovery.cluster.catalog import index as catalog_index
+from discovery.cluster.store import Store
 from harness.api.registry import MemoryRegistry
 from harness.api.server import serving
 from harness.waiting import until
@@ -159,7 +159,7 @@ async def test_index_does_not_go_backwards_after_a_response_of_a_restarted_node(
 async def test_node_change_reaches_a_service_whose_id_key_was_edited(client: Any, registry: Any, edit: str) -> None:
     paths = ["health/service/web", "catalog/service/web"]
     await indexes(client, [*paths, "catalog/services"])
-    key = consul_names.service_id_key("h1", "web1")
+    key = catalog_names.service_id_key("h1", "web1")
     await registry.write(Delete(key) if edit == "DELETE" else Put(key, b"other"))
     queries = await block(client, await indexes(client, paths))
     await put(client, "catalog/register", NODE | {"NodeMeta": {"rack": "7"}})
@@ -173,7 +173,7 @@ async def test_node_change_reaches_a_service_whose_id_key_was_edited(client: Any
 
 async def test_edited_id_key_wakes_queries(client: Any, registry: Any) -> None:
     queries = await block(client, await indexes(client, OF_SERVICE))
-    await registry.write(Delete(consul_names.service_id_key("h1", "web1")))
+    await registry.write(Delete(catalog_names.service_id_key("h1", "web1")))
     assert await asyncio.wait_for(asyncio.gather(*queries), 30) == [registry.store.revision] * len(queries)
 
 

@@ -4,8 +4,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from discovery.command import Evict
-from discovery.consul.check_reaper import CheckReaper
+from discovery.base.command import Evict
+from discovery.cluster.catalog.check_reaper import CheckReaper
 
 
 @pytest.fixture(params=["default/services/web", "system/services/defaults"])

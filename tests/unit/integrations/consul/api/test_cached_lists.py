@@ -10,18 +10,18 @@ from typing import Any
 
 import pytest
 
-from discovery import limits
-from discovery.api.consul import catalog_lists
-from discovery.api.consul.health import health_json
-from discovery.api.consul.protocol import request
-from discovery.api.consul.protocol.formats import catalog_json
-from discovery.command import Put
-from discovery.consul.cache import CatalogCache
-from discovery.consul.index import ABSENT_SERVICE, CatalogIndex
-from discovery.consul.reader import CatalogReader
-from discovery.reserved_keys import core_keys
-from discovery.security import tokens
-from discovery.store import Store
+from discovery.base import limits
+from discovery.base.command import Put
+from discovery.base.credentials import tokens
+from discovery.base.reserved_keys import core_keys
+from discovery.cluster.catalog.cache import CatalogCache
+from discovery.cluster.catalog.index import ABSENT_SERVICE, CatalogIndex
+from discovery.cluster.catalog.reader import CatalogReader
+from discovery.cluster.store import Store
+from discovery.integrations.consul.api import catalog_lists
+from discovery.integrations.consul.api.health import health_json
+from discovery.integrations.consul.protocol import request
+from discovery.integrations.consul.protocol.formats import catalog_json
 from harness.api.registry import MemoryRegistry
 from harness.api.server import serving
 from harness.consul.random_writes import SERVICES, random_write

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from discovery.model import InstanceRecord
+from discovery.base.model import InstanceRecord
 
 NATIVE = "/api/v1/namespaces/default/services/web/instances"
 ROUTER = {

@@ -7,15 +7,15 @@ import random
 
 import pytest
 
-from discovery import limits
-from discovery.api.consul.protocol.formats import check_json
 from discovery.api.http import read_budget
-from discovery.command import Deregister, Put
-from discovery.consul.index import CatalogIndex
-from discovery.consul.reader import CatalogNodes, CatalogReader
-from discovery.model import Instance, Mirror, MirroredCheck
-from discovery.reserved_keys import consul_names
-from discovery.security import tokens
+from discovery.base import limits
+from discovery.base.command import Deregister, Put
+from discovery.base.credentials import tokens
+from discovery.base.model import Instance, Mirror, MirroredCheck
+from discovery.base.reserved_keys import catalog_names
+from discovery.cluster.catalog.index import CatalogIndex
+from discovery.cluster.catalog.reader import CatalogNodes, CatalogReader
+from discovery.integrations.consul.protocol.formats import check_json
 from harness.api.registry import MemoryRegistry
 from harness.api.server import serving
 from harness.consul.random_writes import NODES, random_write
@@ -41,8 +41,8 @@ def scans_of(registry):
 async def assert_equal_to_plain_reads(client, registry, site=""):
     reader = CatalogReader(registry.store, registry.status().members, site=site)
     answers = {state: await get(client, f"health/state/{state}?dc={site}") for state in STATES}
-    catalog = CatalogNodes(reader, CatalogIndex.of(registry.waiting).mirrors(consul_names.site_namespace(site)))
-    labels = registry.store.services(consul_names.site_namespace(site))
+    catalog = CatalogNodes(reader, CatalogIndex.of(registry.waiting).mirrors(catalog_names.site_namespace(site)))
+    labels = registry.store.services(catalog_names.site_namespace(site))
     entries = [entry for label in labels for entry in reader.entries_of(label)]
     checks = [(node, check_json(check)) for node in catalog.nodes() for check in catalog.checks(node)]
     checks += [(entry.node, check_json(check, entry.tags)) for entry in entries for check in reader.checks_of(entry)]
@@ -61,7 +61,7 @@ async def assert_equal_to_plain_reads(client, registry, site=""):
 
 
 def random_mirror_write(rng, registry, site):
-    namespace = consul_names.site_namespace(site)
+    namespace = catalog_names.site_namespace(site)
     id = rng.choice(["m1", "m2"])
     if rng.random() < 0.3:
         registry.apply(Deregister(namespace, "web", id))

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from discovery.command import Put
+from discovery.base.command import Put
 from harness.waiting import until
 
 

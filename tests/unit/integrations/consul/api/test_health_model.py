@@ -4,12 +4,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from discovery import limits
-from discovery.command import Evict
-from discovery.consul import parsing, service_plan
-from discovery.consul.check_reaper import CheckReaper
-from discovery.consul.planner import CatalogPlan
-from discovery.traffic.health import WAS_FAILING
+from discovery.base import limits
+from discovery.base.command import Evict
+from discovery.base.traffic.health import WAS_FAILING
+from discovery.cluster.catalog import parsing, service_plan
+from discovery.cluster.catalog.check_reaper import CheckReaper
+from discovery.cluster.catalog.planner import CatalogPlan
 from harness.api.cluster_wide_ids import store_service
 from harness.api.legacy_holds import store_legacy_hold
 

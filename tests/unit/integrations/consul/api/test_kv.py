@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from discovery import limits
-from discovery.command import Put, PutToken
-from discovery.security import tokens
+from discovery.base import limits
+from discovery.base.command import Put, PutToken
+from discovery.base.credentials import tokens
 from harness.api.server import serving
 from harness.waiting import until
 

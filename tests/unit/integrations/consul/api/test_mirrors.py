@@ -11,18 +11,18 @@ from typing import Any
 import msgspec
 import pytest
 
-from discovery import limits
-from discovery.command import Batch, Delete, Deregister, Put, Register
-from discovery.consul.active_checks import StoredChecks
-from discovery.consul.index import CatalogIndex, MirrorIndex
-from discovery.errors import PreconditionFailed
-from discovery.model import Instance, InstanceRecord, Mirror, MirroredCheck, Port, is_instance_id
-from discovery.reserved_keys import consul_names, core_keys, sync_keys
-from discovery.reserved_keys.consul_names import mirror_id
-from discovery.security import tokens
-from discovery.store import Store
-from discovery.sync.consul import convert, handover_plan, objects
-from discovery.sync.consul.handover_plan import Registrations
+from discovery.base import limits
+from discovery.base.command import Batch, Delete, Deregister, Put, Register
+from discovery.base.credentials import tokens
+from discovery.base.errors import PreconditionFailed
+from discovery.base.model import Instance, InstanceRecord, Mirror, MirroredCheck, Port, is_instance_id
+from discovery.base.reserved_keys import catalog_names, core_keys, sync_keys
+from discovery.base.reserved_keys.catalog_names import mirror_id
+from discovery.cluster.catalog.active_checks import StoredChecks
+from discovery.cluster.catalog.index import CatalogIndex, MirrorIndex
+from discovery.cluster.store import Store
+from discovery.integrations.syncs.consul import convert, handover_plan, objects
+from discovery.integrations.syncs.consul.handover_plan import Registrations
 from harness.api.cluster_wide_ids import store_service
 from harness.api.registry import MemoryRegistry
 from harness.api.server import serving
@@ -263,7 +263,7 @@ async def test_loading_a_state_does_not_replay_its_mirrors(registry: Any, monkey
 )
 async def test_alias_check_follows_a_mirror(h1: Any, registry: Any, alias: Any, check: Any) -> None:
     await write(h1, REGISTER, {"Name": "proxy", "Check": alias})
-    ((key, _),) = registry.store.keys(core_keys.key(consul_names.CHECKS, "proxy") + "/")
+    ((key, _),) = registry.store.keys(core_keys.key(catalog_names.CHECKS, "proxy") + "/")
     node = alias.get("AliasNode", "h1")
     await put(registry, copy_of("h3"))
     assert StoredChecks().alias(registry.store, key).status == "critical"

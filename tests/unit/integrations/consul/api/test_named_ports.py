@@ -2,10 +2,10 @@
 
 import pytest
 
+from discovery.base.model import Port
 from discovery.dns.zone.settings import DnsSettings
-from discovery.model import Port
-from discovery.sync.consul import copies, objects
-from discovery.sync.consul.convert import Selection
+from discovery.integrations.syncs.consul import copies, objects
+from discovery.integrations.syncs.consul.convert import Selection
 from harness.fakes.dns_case import Case, Registry, check, responder
 
 

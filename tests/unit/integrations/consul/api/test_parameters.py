@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from discovery.api.consul.routes import ROUTES
+from discovery.integrations.consul.routes import ROUTES
 
 pytestmark = pytest.mark.usefixtures("agent_scope")
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from discovery import limits
-from discovery.command import PutToken
-from discovery.consul.sessions import SessionInvalidator
-from discovery.reserved_keys import consul_names
-from discovery.security import tokens
+from discovery.base import limits
+from discovery.base.command import PutToken
+from discovery.base.credentials import tokens
+from discovery.base.reserved_keys import catalog_names
+from discovery.cluster.catalog.sessions import SessionInvalidator
 from harness.api.server import serving
 
 REGISTER = "agent/service/register"
@@ -88,4 +88,4 @@ async def test_lock_is_released_with_its_delay_when_leases_are_full(registry, pu
     else:
         fill()
         await put(f"session/destroy/{session}")
-    assert (len(registry.store.keys(consul_names.LOCKS)), len(registry.store.keys(consul_names.DELAYS))) == (0, 1)
+    assert (len(registry.store.keys(catalog_names.LOCKS)), len(registry.store.keys(catalog_names.DELAYS))) == (0, 1)

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from discovery.command import Evict, Put
+from discovery.base.command import Evict, Put
 
 
 async def create(client: Any, **fields: Any) -> str:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from discovery import feature_levels, limits
-from discovery.command import Failure, Grant, Meta, Put, Revoke, Stage
-from discovery.command import encode as encode_command
-from discovery.reserved_keys import consul_names
-from discovery.reserved_keys.consul_records import SessionRecord, encode
-from discovery.store import Store
+from discovery.base import feature_levels, limits
+from discovery.base.command import Failure, Grant, Meta, Put, Revoke, Stage
+from discovery.base.command import encode as encode_command
+from discovery.base.reserved_keys import catalog_names
+from discovery.base.reserved_keys.catalog_records import SessionRecord, encode
+from discovery.cluster.store import Store
 
 
 async def create(client, **fields) -> str:
@@ -21,7 +21,7 @@ async def acquire(client, session: str) -> bool:
 
 
 def lifetime_ms(store, session: str) -> int:
-    return store.lease(store.key(consul_names.SESSIONS + session).lease).ttl_ms
+    return store.lease(store.key(catalog_names.SESSIONS + session).lease).ttl_ms
 
 
 def set_lease_age(registry, age_ms: int) -> None:
@@ -36,7 +36,7 @@ async def old_session(registry) -> str:
     """A session as 0.1.0 stores it."""
     await registry.write(Grant(7, 15_000))
     await registry.write(
-        Put(consul_names.SESSIONS + "old", encode(SessionRecord("old", consul_names.CLUSTER_NODE, ttl="15s")), 7)
+        Put(catalog_names.SESSIONS + "old", encode(SessionRecord("old", catalog_names.CLUSTER_NODE, ttl="15s")), 7)
     )
     return "old"
 
@@ -86,6 +86,6 @@ async def test_lock_delay_ends_to_the_millisecond(client, registry, delay_ms: in
 
 async def test_old_lock_delay_lasts_as_long_as_its_lease(client, registry) -> None:
     await registry.write(Grant(7, 5_000))
-    await registry.write(Put(consul_names.delay_key(consul_names.kv_key("leader")), b"", 7))
+    await registry.write(Put(catalog_names.delay_key(catalog_names.kv_key("leader")), b"", 7))
     set_lease_age(registry, 4_999)
     assert not await acquire(client, await create(client))

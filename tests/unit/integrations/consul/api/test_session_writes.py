@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from discovery import limits
-from discovery.command import Revoke
-from discovery.reserved_keys import consul_names
-from discovery.store import Store
+from discovery.base import limits
+from discovery.base.command import Revoke
+from discovery.base.reserved_keys import catalog_names
+from discovery.cluster.store import Store
 
 
 async def holder(client, *keys: str, value: bytes = b"v", **fields) -> str:
@@ -23,7 +23,7 @@ async def test_create_and_destroy_are_one_command_each(client, registry) -> None
     assert registry.index == index + 3
     assert (await client.request("PUT", f"/v1/session/destroy/{session}")).json
     assert registry.index == index + 4
-    assert registry.store.keys(consul_names.LOCKS) == registry.store.keys(consul_names.SESSIONS) == []
+    assert registry.store.keys(catalog_names.LOCKS) == registry.store.keys(catalog_names.SESSIONS) == []
     assert [lease.ttl_ms for lease in registry.store.leases()] == [15_000, 15_000]
 
 
@@ -38,18 +38,18 @@ async def test_destroy_succeeds_in_a_full_store(client, registry, monkeypatch) -
     session = await holder(client, "a")
     monkeypatch.setattr(limits, "LEASES_MAX", 0)
     assert (await client.request("PUT", f"/v1/session/destroy/{session}")).status == 200
-    assert registry.store.keys(consul_names.SESSIONS) == []
+    assert registry.store.keys(catalog_names.SESSIONS) == []
 
 
 async def test_destroy_releases_more_than_fits_one_command(client, registry) -> None:
     session = await holder(client, *"abcde", value=bytes(limits.CONSUL_VALUE_BYTES_MAX - 512))
     assert (await client.request("PUT", f"/v1/session/destroy/{session}")).json
-    assert registry.store.keys(consul_names.LOCKS) == []
+    assert registry.store.keys(catalog_names.LOCKS) == []
 
 
 async def test_expired_session_fails_check_session_before_its_locks_are_released(client, registry) -> None:
     session = await holder(client, "a", TTL="10s")
-    await registry.write(Revoke(registry.store.key(consul_names.SESSIONS + session).lease))
+    await registry.write(Revoke(registry.store.key(catalog_names.SESSIONS + session).lease))
     ops = [{"KV": {"Verb": "check-session", "Key": "a", "Session": session}}, {"KV": {"Verb": "set", "Key": "b"}}]
     assert (await client.request("PUT", "/v1/txn", ops)).status == 409
 

@@ -13,7 +13,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from discovery.api.consul.protocol import snapshot_archive
+from discovery.integrations.consul.protocol import snapshot_archive
 
 
 def archive(**files: bytes) -> bytes:

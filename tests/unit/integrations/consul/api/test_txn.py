@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from discovery import limits
-from discovery.command import Put, PutToken, Txn
-from discovery.security import tokens
+from discovery.base import limits
+from discovery.base.command import Put, PutToken, Txn
+from discovery.base.credentials import tokens
 from harness.api.server import serving
 
 

@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery import limits
-from discovery.api.consul.protocol.filter import STRING_LIST, STRING_MAP, ListOf, MapOf, parse
-from discovery.consul.fields import ConsulError
+from discovery.base import limits
+from discovery.cluster.catalog.fields import ConsulError
+from discovery.integrations.consul.protocol.filter import STRING_LIST, STRING_MAP, ListOf, MapOf, parse
 
 FIELDS = {
     "ServiceID": str,

@@ -10,14 +10,15 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519
 
-from discovery import limits
-from discovery.api.identity import audit
 from discovery.api.join.authority import Authority
-from discovery.command import DropToken, PutToken
-from discovery.errors import NotApplied
-from discovery.security import ca, renew, tokens
-from discovery.security.renewal_plan import Request
-from discovery.security.renewal_scheduler import Renewer
+from discovery.base import limits
+from discovery.base.command import DropToken, PutToken
+from discovery.base.credentials import tokens
+from discovery.base.credentials.renewal_plan import Request
+from discovery.base.credentials.renewal_scheduler import Renewer
+from discovery.base.errors import NotApplied
+from discovery.integrations.envoy.identity import audit
+from discovery.security import ca, renew
 from harness.api.server import serving
 from harness.cluster import certificates
 from harness.waiting import until

@@ -11,7 +11,7 @@ import tempfile
 import pytest
 
 from discovery.cli.common.targets import Service
-from discovery.mesh import SidecarError, envoy_config, folder, plan, ports, proxy
+from discovery.integrations.envoy.mesh import SidecarError, envoy_config, folder, plan, ports, proxy
 from harness.cluster.cli import run_cli
 
 WEB = Service("default", "web")

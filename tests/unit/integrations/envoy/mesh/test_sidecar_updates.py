@@ -7,15 +7,15 @@ import json
 
 import pytest
 
-from discovery.access import mesh
+from discovery.base.access import mesh
 from discovery.cli.common.targets import Service
 from discovery.client import errors
 from discovery.client.instance import Instance
 from discovery.client.protocol import Response, Unreachable
 from discovery.client.runner import drive
-from discovery.mesh import envoy_config, updates
-from discovery.mesh.folder import Folder
-from discovery.mesh.plan import Upstream
+from discovery.integrations.envoy.mesh import envoy_config, updates
+from discovery.integrations.envoy.mesh.folder import Folder
+from discovery.integrations.envoy.mesh.plan import Upstream
 from discovery.security import ca, identity
 
 WEB = Service("default", "web")

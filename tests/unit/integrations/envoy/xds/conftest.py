@@ -20,13 +20,13 @@ from h2.config import H2Configuration
 from h2.connection import H2Connection
 from h2.events import DataReceived, ResponseReceived, StreamEnded, TrailersReceived
 
-from discovery.access import acl
-from discovery.access.acl import Access
 from discovery.api.auth import Authorizer
-from discovery.api.envoy.xds import server
-from discovery.api.envoy.xds.messages import CLUSTER, ENDPOINTS, LISTENER, ROUTES
-from discovery.command import Deregister, Register, SetService, SetStatus
-from discovery.model import Instance, Port, Service
+from discovery.base.access import acl
+from discovery.base.access.acl import Access
+from discovery.base.command import Deregister, Register, SetService, SetStatus
+from discovery.base.model import Instance, Port, Service
+from discovery.integrations.envoy.xds import server
+from discovery.integrations.envoy.xds.messages import CLUSTER, ENDPOINTS, LISTENER, ROUTES
 
 WAIT_S = 30.0
 KINDS = {CLUSTER: Cluster, ENDPOINTS: ClusterLoadAssignment, LISTENER: Listener, ROUTES: RouteConfiguration}

@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 from h2.connection import H2Connection
 
-from discovery import limits
-from discovery.api.envoy.xds.connection import PREFACE
-from discovery.api.envoy.xds.messages import CLUSTER, ENDPOINTS
+from discovery.base import limits
+from discovery.integrations.envoy.xds.connection import PREFACE
+from discovery.integrations.envoy.xds.messages import CLUSTER, ENDPOINTS
 from harness.waiting import until
 
 DELTA = "/envoy.service.discovery.v3.AggregatedDiscoveryService/DeltaAggregatedResources"

@@ -9,14 +9,14 @@ from typing import Any
 import pytest
 
 from discovery.api import auth
-from discovery.api.envoy.xds.messages import CLUSTER, ENDPOINTS
-from discovery.command import PutToken
-from discovery.config.schema import Config, Http
-from discovery.edge import xds as edge_xds
-from discovery.edge.replica import Replica
-from discovery.feed.server import FeedHub
-from discovery.security import tokens
-from discovery.traffic.selection import Position
+from discovery.base.command import PutToken
+from discovery.base.config.schema import Config, Http
+from discovery.base.credentials import tokens
+from discovery.base.traffic.selection import Position
+from discovery.cluster.feed.server import FeedHub
+from discovery.daemon.edge.replica import Replica
+from discovery.integrations.envoy import edge as edge_xds
+from discovery.integrations.envoy.xds.messages import CLUSTER, ENDPOINTS
 
 HEALTHY = 1
 UNAUTHENTICATED = "16"

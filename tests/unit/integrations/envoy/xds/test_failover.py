@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from discovery.api.envoy.xds.messages import CLUSTER, ENDPOINTS, ROUTES
-from discovery.model import Policy
+from discovery.base.model import Policy
+from discovery.integrations.envoy.xds.messages import CLUSTER, ENDPOINTS, ROUTES
 
 EAST, WEST = "default@east", "default@west"
 

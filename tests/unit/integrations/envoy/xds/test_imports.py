@@ -10,12 +10,12 @@ from harness.dev import protos
 
 PROGRAM = """
 import sys
-import discovery.cli.root, discovery.client, discovery.edge.main, discovery.node.main
+import discovery.cli.root, discovery.client, discovery.daemon.edge.main, discovery.daemon.node.main
 list(discovery.cli.root.group.commands.values())
 def loaded():
     return [name for name in ("envoy", "google.protobuf", "grpc") if name in sys.modules]
 print(loaded())
-import discovery.api.envoy.xds.server
+import discovery.integrations.envoy.xds.server
 print(loaded())
 """
 
@@ -26,5 +26,7 @@ def test_only_the_xds_server_imports_protobuf() -> None:
 
 
 def test_descriptors_equal_those_of_the_locked_package() -> None:
-    is_current = (resources.files("discovery.api.envoy.xds") / "envoy.binpb").read_bytes() == protos.descriptor_set()
+    is_current = (
+        resources.files("discovery.integrations.envoy.xds") / "envoy.binpb"
+    ).read_bytes() == protos.descriptor_set()
     assert is_current, "run `make protos`"

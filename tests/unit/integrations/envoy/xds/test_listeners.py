@@ -10,11 +10,11 @@ from envoy.extensions.filters.network.http_connection_manager.v3.http_connection
 )
 from envoy.extensions.transport_sockets.tls.v3.tls_pb2 import UpstreamTlsContext
 
-from discovery import limits
-from discovery.api.envoy import bootstrap
-from discovery.api.envoy.endpoints.resources import split_prefix
-from discovery.api.envoy.xds.messages import CLUSTER, ENDPOINTS, IDENTITY_KEY, LISTENER
-from discovery.model import Policy
+from discovery.base import limits
+from discovery.base.model import Policy
+from discovery.integrations.envoy import bootstrap
+from discovery.integrations.envoy.endpoints.resources import split_prefix
+from discovery.integrations.envoy.xds.messages import CLUSTER, ENDPOINTS, IDENTITY_KEY, LISTENER
 from harness.waiting import until
 
 TARGETS = {

@@ -11,9 +11,9 @@ from google.protobuf.json_format import ParseDict
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from discovery.api.envoy.xds import grpc, messages
-from discovery.api.envoy.xds.grpc import GrpcError
-from discovery.api.envoy.xds.messages import ENDPOINTS
+from discovery.integrations.envoy.xds import grpc, messages
+from discovery.integrations.envoy.xds.grpc import GrpcError
+from discovery.integrations.envoy.xds.messages import ENDPOINTS
 
 strings = st.text(st.characters(exclude_categories=["Cs"]), max_size=100)
 sockets = st.fixed_dictionaries(

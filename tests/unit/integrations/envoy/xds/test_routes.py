@@ -9,14 +9,14 @@ import pytest
 from envoy.config.route.v3.route_pb2 import RouteConfiguration
 from envoy.extensions.upstreams.http.v3.http_protocol_options_pb2 import HttpProtocolOptions
 
-from discovery.agent.view import HostView
-from discovery.api.envoy.xds.messages import CLUSTER, ROUTES
-from discovery.api.envoy.xds.routes import Destination, RouteTable
-from discovery.command import DeleteService, StartHistory
-from discovery.model import Port
-from discovery.registry.agent_directory import AgentDirectory
-from discovery.store import Store
-from discovery.traffic.hosts import Host, HostNetwork
+from discovery.base.command import DeleteService, StartHistory
+from discovery.base.model import Port
+from discovery.base.traffic.hosts import Host, HostNetwork
+from discovery.cluster.registry.agent_directory import AgentDirectory
+from discovery.cluster.store import Store
+from discovery.host.agent.view import HostView
+from discovery.integrations.envoy.xds.messages import CLUSTER, ROUTES
+from discovery.integrations.envoy.xds.routes import Destination, RouteTable
 
 WEB_NAMES = ["web.default", "web.default.svc", "web.default.svc.cluster.local"]
 USES_ROUTES = {"discovery.routes": True}

@@ -8,14 +8,14 @@ from typing import Any
 
 import pytest
 
-from discovery import limits
-from discovery.api.envoy.xds import server
-from discovery.api.envoy.xds.messages import CLUSTER, ENDPOINTS
-from discovery.api.envoy.xds.resource_cache import Resource
-from discovery.command import DropToken, PutToken, Register, SetService, StartHistory
-from discovery.model import DEFAULTS_SERVICE, Port, Service, Token
-from discovery.security import tokens
-from discovery.store import Store
+from discovery.base import limits
+from discovery.base.command import DropToken, PutToken, Register, SetService, StartHistory
+from discovery.base.credentials import tokens
+from discovery.base.model import DEFAULTS_SERVICE, Port, Service, Token
+from discovery.cluster.store import Store
+from discovery.integrations.envoy.xds import server
+from discovery.integrations.envoy.xds.messages import CLUSTER, ENDPOINTS
+from discovery.integrations.envoy.xds.resource_cache import Resource
 from harness.fakes.container_hosts import DOCKER, container, host
 from harness.waiting import until
 
@@ -157,7 +157,9 @@ async def test_nack_is_logged_and_response_is_not_repeated(
     with caplog.at_level(logging.WARNING):
         envoy.send(ENDPOINTS, "web.default", nonce=first.nonce, error="malformed IP address: x")
         assert await envoy.receives_nothing()
-    [message] = [record.getMessage() for record in caplog.records if record.name.startswith("discovery.api.envoy.xds")]
+    [message] = [
+        record.getMessage() for record in caplog.records if record.name.startswith("discovery.integrations.envoy.xds")
+    ]
     assert "edge-7" in message
     assert "ClusterLoadAssignment" in message
     assert "malformed IP address" in message

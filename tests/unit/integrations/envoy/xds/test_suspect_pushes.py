@@ -2,9 +2,9 @@
 
 import pytest
 
-from discovery.api.envoy.xds.messages import ENDPOINTS
-from discovery.command import MarkHost, SetService
-from discovery.model import DEFAULTS_SERVICE, Instance, Port, Service
+from discovery.base.command import MarkHost, SetService
+from discovery.base.model import DEFAULTS_SERVICE, Instance, Port, Service
+from discovery.integrations.envoy.xds.messages import ENDPOINTS
 
 
 async def first_priority(envoy):
@@ -15,7 +15,7 @@ async def first_priority(envoy):
 
 @pytest.fixture(autouse=True)
 async def two_instances(registry, client, agent_scope, monkeypatch):
-    monkeypatch.setattr("discovery.api.envoy.xds.server.TICK_S", 0.01)
+    monkeypatch.setattr("discovery.integrations.envoy.xds.server.TICK_S", 0.01)
     await client.request("PUT", "/api/v1/agents/h1", {"address": "10.0.0.1"})
     registry.register(Instance("default", "web", "a", ("10.0.0.1",), (Port("http", 80),), host="h1"))
     registry.register(Instance("default", "web", "b", ("10.0.0.2",), (Port("http", 80),)))

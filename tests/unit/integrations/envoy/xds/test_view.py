@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from discovery.agent.view import HostView
-from discovery.api.envoy.xds.messages import ENDPOINTS
-from discovery.registry.agent_directory import AgentDirectory
-from discovery.traffic.hosts import Host, HostNetwork
+from discovery.base.traffic.hosts import Host, HostNetwork
+from discovery.cluster.registry.agent_directory import AgentDirectory
+from discovery.host.agent.view import HostView
+from discovery.integrations.envoy.xds.messages import ENDPOINTS
 from harness.bench.call_counts import counting
 
 
@@ -47,4 +47,4 @@ async def test_new_edition_updates_only_the_services_that_it_changes(xds: Any, s
         hidden = await local.receive()
 
     assert hidden.resources["web.default"] == []
-    assert calls["api/envoy/xds/resource_cache.py ResourceCache._invalidate"] == 1
+    assert calls["discovery/integrations/envoy/xds/resource_cache.py ResourceCache._invalidate"] == 1

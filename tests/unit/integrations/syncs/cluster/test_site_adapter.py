@@ -7,13 +7,13 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from discovery.cli.sync.cluster import cluster
-from discovery.reserved_keys import consul_names
-from discovery.sync.cluster import convert
-from discovery.sync.cluster.adapter import SourceCheck, disagreement
-from discovery.sync.cluster.remote import Identity, Remote
-from discovery.sync.engine.adapter import Malformed, Record
-from discovery.sync.engine.model import SourceUnavailable
+from discovery.base.reserved_keys import catalog_names
+from discovery.integrations.syncs.cluster import convert
+from discovery.integrations.syncs.cluster.adapter import SourceCheck, disagreement
+from discovery.integrations.syncs.cluster.remote import Identity, Remote
+from discovery.integrations.syncs.commands.cluster import cluster
+from discovery.integrations.syncs.engine.adapter import Malformed, Record
+from discovery.integrations.syncs.engine.model import SourceUnavailable
 from harness.fakes.http_server import server as stub_server
 
 VIEW = {
@@ -54,7 +54,7 @@ def test_consul_names_are_kept_where_they_differ_from_the_instance() -> None:
     assert body(node="h1", consul=names)["mirror"] == names
     assert body(node="h1")["mirror"] == {"node": "h1"}
     assert "mirror" not in body(
-        consul={"node": consul_names.CLUSTER_NODE, "node_address": "", "id": "a", "name": "web"}
+        consul={"node": catalog_names.CLUSTER_NODE, "node_address": "", "id": "a", "name": "web"}
     )
 
 
@@ -147,6 +147,6 @@ def test_node_without_a_state_has_no_identity() -> None:
     ],
 )
 def test_invalid_options_are_usage_errors(arguments: list[str], message: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("discovery.system.log.setup", lambda *_, **__: None)
+    monkeypatch.setattr("discovery.base.system.log.setup", lambda *_, **__: None)
     result = CliRunner().invoke(cluster, arguments)
     assert (result.exit_code, message in " ".join(result.output.split())) == (2, True), result.output

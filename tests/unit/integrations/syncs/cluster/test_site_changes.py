@@ -8,7 +8,7 @@ from collections.abc import Iterable
 
 import pytest
 
-from discovery.sync.cluster.changes import Changes, instance_path
+from discovery.integrations.syncs.cluster.changes import Changes, instance_path
 
 Entry = tuple[str, int]
 

@@ -8,10 +8,10 @@ import sys
 import pytest
 from click.testing import CliRunner
 
-from discovery.cli.sync import common, etcd, zookeeper
-from discovery.sync.etcd import adapter as etcd_adapter
-from discovery.sync.etcd.convert import Layout
-from discovery.sync.zookeeper import adapter as zookeeper_adapter
+from discovery.integrations.syncs.commands import common, etcd, zookeeper
+from discovery.integrations.syncs.etcd import adapter as etcd_adapter
+from discovery.integrations.syncs.etcd.convert import Layout
+from discovery.integrations.syncs.zookeeper import adapter as zookeeper_adapter
 
 
 @pytest.fixture

@@ -10,12 +10,12 @@ import pytest
 from click.testing import CliRunner, Result
 
 from discovery.cli.root import group
-from discovery.cli.sync import common
 from discovery.client.http import Client
-from discovery.sync.engine import runner, telemetry
-from discovery.sync.engine.model import Coverage
-from discovery.sync.engine.reconciler import Reconciler
-from discovery.sync.kubernetes.source import Cluster
+from discovery.integrations.syncs.commands import common
+from discovery.integrations.syncs.engine import runner, telemetry
+from discovery.integrations.syncs.engine.model import Coverage
+from discovery.integrations.syncs.engine.reconciler import Reconciler
+from discovery.integrations.syncs.kubernetes.source import Cluster
 from harness.cluster.nodes import free_port
 
 Invoke = Callable[..., Result]

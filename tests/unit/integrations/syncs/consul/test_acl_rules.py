@@ -9,11 +9,11 @@ from unittest.mock import Mock
 
 import pytest
 
-from discovery.access import acl
-from discovery.reserved_keys import consul_names
-from discovery.sync.consul.acl_rules import Grant, parse, translate
-from discovery.sync.consul.acl_tokens import ConsulToken, TokenReader
-from discovery.sync.consul.client import Response
+from discovery.base.access import acl
+from discovery.base.reserved_keys import catalog_names
+from discovery.integrations.syncs.consul.acl_rules import Grant, parse, translate
+from discovery.integrations.syncs.consul.acl_tokens import ConsulToken, TokenReader
+from discovery.integrations.syncs.consul.client import Response
 
 
 @pytest.mark.parametrize(
@@ -107,9 +107,9 @@ def test_translation_never_allows_more_than_consul(resource: str, alphabet: str)
         access = acl.Access(map(acl.parse_rule, translate(grants).rules))
         for name in texts[1:]:
             if resource == "key":
-                target = acl.AccessTarget(key=consul_names.kv_key(name))
+                target = acl.AccessTarget(key=catalog_names.kv_key(name))
             else:
-                target = acl.AccessTarget("default", consul_names.label(name))
+                target = acl.AccessTarget("default", catalog_names.label(name))
             level = access.allows("read", target) + access.allows("register", target)
             assert level <= consul_level(grants, name), (grants, name)
             allowed += level

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import random
 
-from discovery.sync.consul.catalog import CatalogCopy, Version
-from discovery.sync.consul.convert import Selection
-from discovery.sync.consul.objects import HealthEntry, Node, Service, Summary
+from discovery.integrations.syncs.consul.catalog import CatalogCopy, Version
+from discovery.integrations.syncs.consul.convert import Selection
+from discovery.integrations.syncs.consul.objects import HealthEntry, Node, Service, Summary
 
 NAMES = ("web", "db", "excluded")
 

@@ -8,10 +8,10 @@ from typing import Any
 import msgspec
 import pytest
 
-from discovery import limits
-from discovery.sync.consul import convert, copies
-from discovery.sync.consul.convert import Selection
-from discovery.sync.consul.objects import HealthEntry, NodeDump, NodeVersion
+from discovery.base import limits
+from discovery.integrations.syncs.consul import convert, copies
+from discovery.integrations.syncs.consul.convert import Selection
+from discovery.integrations.syncs.consul.objects import HealthEntry, NodeDump, NodeVersion
 
 MARK = {"discovery-sync": "consul"}
 

@@ -13,12 +13,12 @@ from urllib.parse import parse_qs, urlsplit
 
 import pytest
 
-from discovery.sync.consul import client as module
-from discovery.sync.consul.adapter import ConsulAdapter
-from discovery.sync.consul.client import ConsulClient
-from discovery.sync.consul.convert import Selection
-from discovery.sync.engine.model import SourceUnavailable
-from discovery.sync.source_http import RequestFailed
+from discovery.integrations.syncs.consul import client as module
+from discovery.integrations.syncs.consul.adapter import ConsulAdapter
+from discovery.integrations.syncs.consul.client import ConsulClient
+from discovery.integrations.syncs.consul.convert import Selection
+from discovery.integrations.syncs.engine.model import SourceUnavailable
+from discovery.integrations.syncs.source_http import RequestFailed
 
 Reply = tuple[int, dict[str, str], object]
 

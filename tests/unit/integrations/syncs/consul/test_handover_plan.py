@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from discovery.sync.consul import handover_plan
-from discovery.sync.consul.handover_plan import COPY_META_KEY, Registrations, steps
-from discovery.sync.consul.objects import Check, NamedPort, Service, Weights
+from discovery.integrations.syncs.consul import handover_plan
+from discovery.integrations.syncs.consul.handover_plan import COPY_META_KEY, Registrations, steps
+from discovery.integrations.syncs.consul.objects import Check, NamedPort, Service, Weights
 
 EMPTY = Registrations({}, {})
 TASK = Service("_nomad-task-1", "shop", port=80, meta={"external-source": "nomad"})

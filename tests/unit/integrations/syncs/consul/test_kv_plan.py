@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from discovery.sync.consul.kv_plan import Base, Value, agreed, before_export, decide, lost_keys
+from discovery.integrations.syncs.consul.kv_plan import Base, Value, agreed, before_export, decide, lost_keys
 
 OLD, NEW, OTHER = Value(b"old"), Value(b"new"), Value(b"other")
 

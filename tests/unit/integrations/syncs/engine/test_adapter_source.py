@@ -15,18 +15,25 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from discovery import command, limits, model
+from discovery.base import command, limits, model
+from discovery.base.reserved_keys import sync_keys
+from discovery.base.traffic.removals import COMMAND_FAILED
 from discovery.client.protocol import Response
-from discovery.reserved_keys import sync_keys
-from discovery.sync.engine import adapter_source, leases, observer, tasks
-from discovery.sync.engine.adapter import Malformed, Record, Sink
-from discovery.sync.engine.adapter_source import AdapterSource
-from discovery.sync.engine.model import Coverage, Key, Owner, RunSettings, SourceIdentity, SourceUnavailable
-from discovery.sync.engine.reconciler import Reconciler
-from discovery.sync.engine.registry import PermanentError, TemporaryError
-from discovery.sync.engine.source_status import CONNECTED_TTL_S, SourceConflict
-from discovery.sync.engine.work_queue import WorkQueue
-from discovery.traffic.removals import COMMAND_FAILED
+from discovery.integrations.syncs.engine import adapter_source, leases, observer, tasks
+from discovery.integrations.syncs.engine.adapter import Malformed, Record, Sink
+from discovery.integrations.syncs.engine.adapter_source import AdapterSource
+from discovery.integrations.syncs.engine.model import (
+    Coverage,
+    Key,
+    Owner,
+    RunSettings,
+    SourceIdentity,
+    SourceUnavailable,
+)
+from discovery.integrations.syncs.engine.reconciler import Reconciler
+from discovery.integrations.syncs.engine.registry import PermanentError, TemporaryError
+from discovery.integrations.syncs.engine.source_status import CONNECTED_TTL_S, SourceConflict
+from discovery.integrations.syncs.engine.work_queue import WorkQueue
 from harness.api.virtual_time import TimedRegistry
 from harness.scale import scaled
 from harness.waiting import eventually

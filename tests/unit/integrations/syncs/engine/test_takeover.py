@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from discovery.sync.engine.model import InstanceEvent
-from discovery.sync.engine.takeover import History, advance
-from discovery.traffic.health import WAS_FAILING
-from discovery.traffic.removals import COMMAND_FAILED
+from discovery.base.traffic.health import WAS_FAILING
+from discovery.base.traffic.removals import COMMAND_FAILED
+from discovery.integrations.syncs.engine.model import InstanceEvent
+from discovery.integrations.syncs.engine.takeover import History, advance
 
 BODY = '{"addresses":["10.0.0.1"]}'
 

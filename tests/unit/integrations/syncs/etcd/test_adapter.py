@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import ssl
 
-from discovery.sync.etcd.adapter import EtcdAdapter
-from discovery.sync.etcd.client import Member
-from discovery.sync.etcd.convert import Layout
+from discovery.integrations.syncs.etcd.adapter import EtcdAdapter
+from discovery.integrations.syncs.etcd.client import Member
+from discovery.integrations.syncs.etcd.convert import Layout
 
 
 def test_member_is_closed_by_its_last_user(monkeypatch):

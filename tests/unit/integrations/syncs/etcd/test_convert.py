@@ -7,10 +7,10 @@ import random
 
 import pytest
 
-from discovery.sync.engine.adapter import Malformed, Record
-from discovery.sync.engine.model import Owner
-from discovery.sync.engine.records import normalize
-from discovery.sync.etcd.convert import Keyspace, Layout, convert, path_of, root_of
+from discovery.integrations.syncs.engine.adapter import Malformed, Record
+from discovery.integrations.syncs.engine.model import Owner
+from discovery.integrations.syncs.engine.records import normalize
+from discovery.integrations.syncs.etcd.convert import Keyspace, Layout, convert, path_of, root_of
 from harness.sources.fuzz import mutated
 
 FLAT, NESTED = Layout("/r/", "default"), Layout("/r/", None)

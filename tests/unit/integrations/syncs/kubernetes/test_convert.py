@@ -9,16 +9,16 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery import model
-from discovery.sync.engine.model import DesiredState, is_registered, registered_body
-from discovery.sync.kubernetes.convert import (
+from discovery.base import model
+from discovery.integrations.syncs.engine.model import DesiredState, is_registered, registered_body
+from discovery.integrations.syncs.kubernetes.convert import (
     ANSWER_MODES,
     AnswerMode,
     desired_state,
     instance_id,
     located,
 )
-from discovery.sync.kubernetes.objects import Endpoint, EndpointSlice, Service
+from discovery.integrations.syncs.kubernetes.objects import Endpoint, EndpointSlice, Service
 from harness.fakes.kubernetes import pod
 
 HTTP = {"name": "http", "port": 8080, "protocol": "TCP"}

@@ -8,8 +8,13 @@ from typing import Any
 
 import pytest
 
-from discovery.sync.kubernetes import credentials
-from discovery.sync.kubernetes.credentials import PLUGIN_INTERVAL_S_MIN, PLUGIN_VERSIONS, CredentialError, ExecPlugin
+from discovery.integrations.syncs.kubernetes import credentials
+from discovery.integrations.syncs.kubernetes.credentials import (
+    PLUGIN_INTERVAL_S_MIN,
+    PLUGIN_VERSIONS,
+    CredentialError,
+    ExecPlugin,
+)
 from harness.waiting import eventually
 
 V1 = PLUGIN_VERSIONS[0]

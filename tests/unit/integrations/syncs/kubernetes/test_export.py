@@ -12,14 +12,14 @@ from typing import Any
 
 import pytest
 
-from discovery import limits
-from discovery.model import Policy
-from discovery.sync.kubernetes.export import convert
-from discovery.sync.kubernetes.export.convert import derived_name
-from discovery.sync.kubernetes.export.copies import Objects, Stored
-from discovery.sync.kubernetes.export.instances import ExportedSettings, read_instance, read_settings
-from discovery.sync.kubernetes.export.plan import ExportPlan, Ref, Target, Write, owner, plan
-from discovery.traffic import selection
+from discovery.base import limits
+from discovery.base.model import Policy
+from discovery.base.traffic import selection
+from discovery.integrations.syncs.kubernetes.export import convert
+from discovery.integrations.syncs.kubernetes.export.convert import derived_name
+from discovery.integrations.syncs.kubernetes.export.copies import Objects, Stored
+from discovery.integrations.syncs.kubernetes.export.instances import ExportedSettings, read_instance, read_settings
+from discovery.integrations.syncs.kubernetes.export.plan import ExportPlan, Ref, Target, Write, owner, plan
 from harness.kubernetes.consumer import Consumer, Endpoint, readiness
 
 Json = dict[str, Any]

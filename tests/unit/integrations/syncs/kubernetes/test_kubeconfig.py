@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 import yaml
 
+from discovery.integrations.syncs.kubernetes import kubeconfig
+from discovery.integrations.syncs.kubernetes.kubeconfig import KubeconfigError
+from discovery.integrations.syncs.kubernetes.transport import ApiConfig, tls_context
 from discovery.security import ca
-from discovery.sync.kubernetes import kubeconfig
-from discovery.sync.kubernetes.kubeconfig import KubeconfigError
-from discovery.sync.kubernetes.transport import ApiConfig, tls_context
 
 SECRET = "s3cr3t"
 PLUGIN = {"apiVersion": "client.authentication.k8s.io/v1", "command": "plugin"}

@@ -16,19 +16,26 @@ from typing import Any
 import msgspec
 import pytest
 
-from discovery import command, model
+from discovery.base import command, model
 from discovery.client.protocol import Response
-from discovery.node.sync_reaper import SyncReaper
-from discovery.sync.engine import observer
-from discovery.sync.engine.model import CLUSTER_META_KEY, DesiredState, Key, Owner, RunSettings, SourceUnavailable
-from discovery.sync.engine.reconciler import Reconciler
-from discovery.sync.engine.registry import PermanentError, TemporaryError
-from discovery.sync.engine.trust import SUSPECT_S
-from discovery.sync.engine.work_queue import WorkQueue
-from discovery.sync.kubernetes.convert import AnswerMode
-from discovery.sync.kubernetes.objects import SERVICE_NAME_LABEL, EndpointSlice, ReflectorStatus, Service
-from discovery.sync.kubernetes.source import RESOURCES, KubernetesSource, ObjectCache
-from discovery.sync.kubernetes.transport import ApiServerError
+from discovery.integrations.syncs.engine import observer
+from discovery.integrations.syncs.engine.model import (
+    CLUSTER_META_KEY,
+    DesiredState,
+    Key,
+    Owner,
+    RunSettings,
+    SourceUnavailable,
+)
+from discovery.integrations.syncs.engine.reconciler import Reconciler
+from discovery.integrations.syncs.engine.registry import PermanentError, TemporaryError
+from discovery.integrations.syncs.engine.trust import SUSPECT_S
+from discovery.integrations.syncs.engine.work_queue import WorkQueue
+from discovery.integrations.syncs.kubernetes.convert import AnswerMode
+from discovery.integrations.syncs.kubernetes.objects import SERVICE_NAME_LABEL, EndpointSlice, ReflectorStatus, Service
+from discovery.integrations.syncs.kubernetes.source import RESOURCES, KubernetesSource, ObjectCache
+from discovery.integrations.syncs.kubernetes.transport import ApiServerError
+from discovery.integrations.syncs.reaper import SyncReaper
 from harness.api.virtual_time import TimedRegistry
 from harness.scale import scaled
 

@@ -10,9 +10,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery.sync.engine.source_status import is_same_source
-from discovery.sync.kubernetes.objects import SERVICE_NAME_LABEL, EndpointSlice, ReflectorStatus, Service
-from discovery.sync.kubernetes.source import KubernetesSource, ObjectCache
+from discovery.integrations.syncs.engine.source_status import is_same_source
+from discovery.integrations.syncs.kubernetes.objects import SERVICE_NAME_LABEL, EndpointSlice, ReflectorStatus, Service
+from discovery.integrations.syncs.kubernetes.source import KubernetesSource, ObjectCache
 
 
 def service(name: str, namespace: str = "default", uid: str = "") -> Service:

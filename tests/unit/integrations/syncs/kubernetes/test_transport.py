@@ -12,8 +12,8 @@ import sys
 import httpx2
 import pytest
 
-from discovery.sync.kubernetes import kubeconfig
-from discovery.sync.kubernetes.transport import InvalidResponse, Transport, split_events
+from discovery.integrations.syncs.kubernetes import kubeconfig
+from discovery.integrations.syncs.kubernetes.transport import InvalidResponse, Transport, split_events
 from harness.cluster.certificates import Authority
 from harness.fakes import http_server
 

@@ -8,13 +8,13 @@ from types import SimpleNamespace
 
 import pytest
 
-from discovery.reserved_keys import consul_names
-from discovery.sync.engine.adapter import Malformed, Record
-from discovery.sync.engine.adapter_source import AdapterSource
-from discovery.sync.engine.model import Owner
-from discovery.sync.engine.records import normalize
-from discovery.sync.engine.work_queue import WorkQueue
-from discovery.sync.zookeeper.convert import UnreadableZnodes, convert, is_record, service_name
+from discovery.base.reserved_keys import catalog_names
+from discovery.integrations.syncs.engine.adapter import Malformed, Record
+from discovery.integrations.syncs.engine.adapter_source import AdapterSource
+from discovery.integrations.syncs.engine.model import Owner
+from discovery.integrations.syncs.engine.records import normalize
+from discovery.integrations.syncs.engine.work_queue import WorkQueue
+from discovery.integrations.syncs.zookeeper.convert import UnreadableZnodes, convert, is_record, service_name
 from harness.sources.fuzz import mutated
 
 OWNER = Owner("a", kind="zookeeper")
@@ -99,7 +99,7 @@ def test_members_of_serversets_with_one_name_have_distinct_ids():
         ("/s", "/s/www/prod/web/a", "www-prod-web"),
         ("/s/web", "/s/web/a", "web"),
         ("/", "/s/web/a", "s-web"),
-        ("/s", "/s/com.example.Web/a", f"com-example-web-{consul_names.digest('com.example.web')}"),
+        ("/s", "/s/com.example.Web/a", f"com-example-web-{catalog_names.digest('com.example.web')}"),
     ],
 )
 def test_path_gives_the_service_name(root, path, name):

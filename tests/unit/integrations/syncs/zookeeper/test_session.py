@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from discovery.sync.zookeeper.session import _Handler
+from discovery.integrations.syncs.zookeeper.session import _Handler
 from harness.cluster.nodes import HOST
 from harness.kubernetes.pki import ClusterCa
 

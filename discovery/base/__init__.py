@@ -1,0 +1,1 @@
+"""What all processes share: the data model, its rules, the configuration, and access to the operating system."""

@@ -1,0 +1,28 @@
+"""The list of integrations. To remove one, delete its folder in ``integrations/`` and its line here.
+
+An integration has a module for each process that it extends, so that a process loads only the parts that it runs.
+"""
+
+import importlib
+from types import ModuleType
+from typing import Final, Literal
+
+type Part = Literal["routes", "names", "tasks", "commands"]
+"""``routes`` extends the HTTP API, ``names`` a DNS worker, ``tasks`` a node or an edge, and ``commands`` the CLI."""
+
+INTEGRATIONS: Final[dict[str, tuple[Part, ...]]] = {
+    "consul": ("routes", "names"),
+    "eureka": ("routes",),
+    "envoy": ("routes", "tasks", "commands"),
+    "traefik": ("routes",),
+    "syncs": ("routes", "tasks", "commands"),
+    "login": ("routes", "commands"),
+    "dns_primary": ("names", "tasks"),
+    "hooks": ("commands",),
+}
+
+
+def load(part: Part) -> list[ModuleType]:
+    """Import this part of every integration that has it. A daemon calls this only while it starts."""
+    names = [name for name, parts in INTEGRATIONS.items() if part in parts]
+    return [importlib.import_module(f"discovery.integrations.{name}.{part}") for name in names]
