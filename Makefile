@@ -175,7 +175,7 @@ check: lint types test
 lint: $(STAMP)
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
-	$(BIN)/lint-imports --no-logo --config tests/import-rules.toml
+	$(BIN)/lint-imports --no-logo tests/import-rules.toml
 
 types: $(STAMP)
 	$(BIN)/mypy
