@@ -1,7 +1,5 @@
 """Decide whether this host serves a request at all, and which authorizer then judges its client."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping
 from typing import Final

@@ -1,7 +1,5 @@
 """The application: builds the parts of the HTTP API from the settings, and holds what the handlers share."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext

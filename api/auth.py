@@ -5,8 +5,6 @@ the permission and scope of each endpoint; this module resolves the scope to res
 handlers use them: percent-decoded once, and in lower case if they are labels.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

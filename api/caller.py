@@ -4,8 +4,6 @@ An edge describes its client in ``X-Registry-Client`` and the headers below. A n
 own token may speak for the edge that they name. See ``docs/edge.md``.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable
 from ipaddress import ip_address

@@ -4,8 +4,6 @@ There is no middleware chain. :meth:`Dispatcher.handle` does everything that all
 heartbeats a second each microsecond costs 1% of a core.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """The routes of other systems' APIs. The application mounts them beside the native ones, by their facts alone."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from discovery.integrations.consul import routes as consul

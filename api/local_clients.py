@@ -4,8 +4,6 @@ This wraps the handlers of a node, and the forwarding of an edge. The agent acce
 deregistration by itself only for a recorded entry, and only from a client that the cluster would accept.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from functools import partial, update_wrapper

@@ -4,8 +4,6 @@ The request is *rehearsed*: a node's handler runs on the host's view, also at an
 write. So each API parses, validates and authorizes as usual, and the agent sees only the resulting commands.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Awaitable, Callable, Iterator
 from copy import copy

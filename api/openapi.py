@@ -1,7 +1,5 @@
 """Generate ``/openapi.json`` (OpenAPI 3.1) from the route table and the request and response types. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from http import HTTPStatus
 from typing import Any, Final

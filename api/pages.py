@@ -8,8 +8,6 @@ All files are read at import time. A node that is still running after a new vers
 files.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Sequence
 from functools import cache

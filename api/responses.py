@@ -1,7 +1,5 @@
 """Build responses with the headers that all of them have, and serialize the small ones without aiohttp."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The route table of the native API: paths, methods, parameters, responses and permissions."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from discovery.api import pages

@@ -1,7 +1,5 @@
 """``python -m discovery``: the command line."""
 
-from __future__ import annotations
-
 from discovery.cli import main
 
 if __name__ == "__main__":

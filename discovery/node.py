@@ -4,6 +4,7 @@ import gc
 import sys
 
 from discovery.base.system import libraries, process, standby
+lazy from discovery.daemon.node.main import main
 
 if __name__ == "__main__":
     process.discard_sighup()
@@ -11,7 +12,5 @@ if __name__ == "__main__":
     gc.set_threshold(50_000, 50, 100)
     with standby.reporting_failure():
         libraries.import_aiohttp()
-
-        from discovery.daemon.node.main import main
 
         sys.exit(main())

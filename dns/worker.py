@@ -12,8 +12,6 @@ A worker exits with its parent. On SIGTERM it first responds to the queries that
 The modules of optional features are imported at start-up, and only if the settings enable them.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import ipaddress
@@ -24,12 +22,14 @@ import socket
 import time
 from collections.abc import Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from discovery.base.system import libraries
 
 if __name__ == "__main__":
     libraries.import_msgspec()
+
+lazy from random import SystemRandom
 
 import msgspec
 
@@ -61,12 +61,11 @@ from discovery.dns.zone import static_file
 from discovery.dns.zone.origin import Origin
 from discovery.dns.zone.settings import DnsSettings
 from discovery.dns.zone.zone import Zone
-
-if TYPE_CHECKING:
-    from discovery.dns.forward.handler import ForwardHandler
-    from discovery.dns.transport.encrypted import EncryptedListeners
-    from discovery.integrations.dns_primary.handler import KeyFiles, TsigHandler
-    from discovery.integrations.dns_primary.notify import Notifier
+lazy from discovery.dns.forward.handler import ForwardHandler
+lazy from discovery.dns.transport.encrypted import EncryptedListeners
+lazy from discovery.integrations.dns_primary.handler import KeyFiles, TsigHandler
+lazy from discovery.integrations.dns_primary.journal import JournaledZone
+lazy from discovery.integrations.dns_primary.notify import Notifier
 
 logger: Final = logging.getLogger("discovery.dns.worker")  # not __main__
 
@@ -110,8 +109,6 @@ class Worker:
 
         self.forwarding: ForwardHandler | None = None
         if settings.forward:
-            from discovery.dns.forward.handler import ForwardHandler
-
             self.forwarding = ForwardHandler(
                 self.loop,
                 self.responder,
@@ -140,8 +137,6 @@ class Worker:
         self.encrypted: EncryptedListeners | None = None
         if options.tls_fd or options.https_fd:
             # Imported late, so that only workers with a TLS or HTTPS listener load OpenSSL.
-            from discovery.dns.transport.encrypted import EncryptedListeners
-
             self.encrypted = EncryptedListeners(self.loop, time.monotonic, settings, options.tls_fd, options.https_fd)
 
         self.udp: list[UdpSocket] = []
@@ -160,11 +155,6 @@ class Worker:
 
     def _start_primary(self, settings: DnsSettings, origin: Origin) -> None:
         """Set up zone transfers, dynamic updates and NOTIFY."""
-        from random import SystemRandom
-
-        from discovery.integrations.dns_primary.handler import KeyFiles, TsigHandler
-        from discovery.integrations.dns_primary.notify import Notifier
-
         self.keys = KeyFiles(settings.tsig_keys)
         if settings.tsig_keys:
             self.tsig_handler = TsigHandler(
@@ -401,8 +391,6 @@ def _zone_class(settings: DnsSettings) -> type[Zone]:
     """Return the class of the zone. Only zone transfers need a journal."""
     if not settings.tsig_keys:
         return Zone
-    from discovery.integrations.dns_primary.journal import JournaledZone
-
     return JournaledZone
 
 

@@ -7,8 +7,6 @@ It needs micromamba, gcc, binutils and dpkg-deb. A build for another architectur
 architecture's compiler and binutils. It runs none of the programs that it packs, so it needs no emulator.
 """
 
-from __future__ import annotations
-
 import argparse
 import email.utils
 import gzip
@@ -26,6 +24,9 @@ import zipfile
 from dataclasses import dataclass
 from importlib import metadata
 from pathlib import Path
+
+lazy from discovery.base import feature_levels  # here, because `lock` runs without the project's environment
+lazy from discovery.base.config.validation import OVERLAY_ALONE
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parent
@@ -372,9 +373,6 @@ def maintainer() -> str:
 
 def preinst() -> bytes:
     """Return the script that stops the installation on a host that the new version cannot take over."""
-    from discovery.base import feature_levels  # here, because `lock` runs without the project's environment
-    from discovery.base.config.validation import OVERLAY_ALONE
-
     refusal = feature_levels.refusal("the running daemon (version $release)")
     return fill(
         "debian/preinst", FLOOR_RELEASE=feature_levels.FLOOR_RELEASE, REFUSAL=refusal, OVERLAY_ALONE=OVERLAY_ALONE

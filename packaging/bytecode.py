@@ -6,8 +6,6 @@ Python keeps a second function for each annotated function, which computes its a
 docstrings are a tenth of the memory of an idle edge. ``python -OO`` keeps the annotations and removes the assertions.
 """
 
-from __future__ import annotations
-
 import ast
 import importlib.util
 import marshal

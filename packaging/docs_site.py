@@ -4,8 +4,6 @@ A broken link fails the build. The pages link to files outside ``docs/``, so the
 those too, at the same relative paths. Its navigation follows the index in ``docs/README.md``.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Fixtures and hooks for all tests. ``docs/internals/testing.md`` describes the test suites."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

@@ -4,8 +4,6 @@ Writes that wait for one read barrier or log entry all continue in one event loo
 millisecond to plan, and every node then applies them in one pass. Hundreds of them would outlast the election timeout.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator
 from typing import Literal

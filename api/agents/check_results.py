@@ -1,7 +1,5 @@
 """Apply the results of health checks: those of this node, and those that edges send to it."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import msgspec

@@ -4,8 +4,6 @@ An agent may remove its own entries and report their checks. To restore one, it 
 registered it, and the entry must not have been deregistered (:mod:`discovery.cluster.store.tables.departures`).
 """
 
-from __future__ import annotations
-
 from typing import Final, cast
 
 import msgspec

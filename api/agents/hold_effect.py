@@ -1,7 +1,5 @@
 """The effect that a drain or a maintenance would have on each service. The commands and the web UI show it."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from typing import Final

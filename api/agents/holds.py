@@ -1,7 +1,5 @@
 """Handlers that list, start and end the holds of instances and hosts (``docs/reference/holds.md``)."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Final
 

@@ -4,8 +4,6 @@ A Consul check has a stored status and output. A native instance stores only the
 agent that runs them adds its latest probes from memory; other agents go by the status and the instance's events.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Final, Literal
 

@@ -3,8 +3,6 @@
 The store applies the rules of holds.
 """
 
-from __future__ import annotations
-
 from aiohttp import web
 from msgspec.structs import replace
 

@@ -4,8 +4,6 @@ Operators set those before holds were records of their own. They keep this form 
 the records of agents.
 """
 
-from __future__ import annotations
-
 from discovery.api.request.context import Call
 from discovery.api.schema import codec
 from discovery.base.command import SetStatus

@@ -5,8 +5,6 @@ verify them, so it takes the agent's word only for a while. The audit trail tell
 is too short for that. A restore into a running cluster loses no hold, so any that it lacks has ended.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Handlers for ``/api/v1/agents``: list the agents, register and renew edges, and remove failed agents."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from functools import partial

@@ -1,7 +1,5 @@
 """Handlers that list the hosts with the overlay, give each its block of addresses, and open private projects."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Read from the state which members have the overlay, which bridges overlap its range, and what is opened."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The handler with which an edge reports the ports of its instances (:mod:`discovery.host.agent.port_watch`)."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from aiohttp import web

@@ -1,7 +1,5 @@
 """Handlers that list the Compose projects, share and release them, and give a host its roles in them."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Mapping
 from functools import partial

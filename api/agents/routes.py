@@ -1,7 +1,5 @@
 """Route table of agents and cluster settings. Where the scope is ``each``, the handler checks the permission."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from discovery.api.agents import (

@@ -4,8 +4,6 @@ The store applies the rule (:func:`discovery.base.traffic.holds.is_same_process`
 than the store does, and the command ``ExpectReturn`` tells it.
 """
 
-from __future__ import annotations
-
 from discovery.base.command import ExpectReturn
 from discovery.base.model import Instance
 from discovery.base.reserved_keys import core_keys

@@ -1,7 +1,5 @@
 """Handlers for ``/api/v1/settings``: the settings that are replicated to the whole cluster."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

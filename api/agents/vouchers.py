@@ -5,8 +5,6 @@ that token. It counts only in a correction from that edge, which also needs the 
 key of the MAC, so they cannot make a voucher for another token.
 """
 
-from __future__ import annotations
-
 import hmac
 import time
 

@@ -5,8 +5,6 @@ changes a check only if the check's record is no newer than the fence. The next 
 attempt rewrites the record even if the result is the same, which disables that attempt for good.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Final
 

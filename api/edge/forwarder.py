@@ -1,12 +1,10 @@
 """Forward the requests that an edge cannot serve from its copy, and respond once that copy shows their result."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import string
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from urllib.parse import quote
 
 import aiohttp
@@ -46,9 +44,7 @@ from discovery.base.reserved_keys.agents import TTL_MS
 from discovery.base.system import resources
 from discovery.cluster.registry.served import ServedRegistry
 from discovery.cluster.registry.topics import ANYTHING
-
-if TYPE_CHECKING:
-    from discovery.host.agent.loop import AgentLoop
+from discovery.host.agent.loop import AgentLoop
 
 RETRY_S: Final = 5.0  # long enough for an election or the restart of a node
 LAST_READ_TIMEOUT_S: Final = 2.0  # how long a forwarded blocking query may delay a shutdown

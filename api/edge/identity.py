@@ -4,8 +4,6 @@ The edge's token and certificate never add to a client's permissions. The token 
 only vouches for the description. The node also learns what the edge permits without a token, and grants no more.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable
 from typing import Final

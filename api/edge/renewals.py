@@ -6,8 +6,6 @@ Only requests with the same token share a batch, so the node checks the same per
 reports only successes. Every other request is forwarded on its own, and its client gets the node's exact response.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Hashable, Mapping, Sequence
 from typing import Final, TypedDict

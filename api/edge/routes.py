@@ -1,7 +1,5 @@
 """The route table of an edge: which requests it serves from its copy, and which it forwards to a node."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final
 

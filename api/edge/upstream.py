@@ -4,8 +4,6 @@ A request goes to another node only if it certainly was not applied, or if it is
 an unknown outcome, as for a client that talks to the node itself.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -1,7 +1,5 @@
 """Refuse a change of a service's ``active_host`` that would lose its calls, or leave them with two hosts."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from typing import Final

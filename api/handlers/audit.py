@@ -1,7 +1,5 @@
 """Handler for the audit trail. Every node has all of it, and edges forward the request."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import datetime
 from typing import Final, NotRequired, TypedDict

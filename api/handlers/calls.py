@@ -1,7 +1,5 @@
 """Handlers for the counts of calls: an edge reports them, and a client or Prometheus reads those of the cluster."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import Final, cast, get_args

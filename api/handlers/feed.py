@@ -3,8 +3,6 @@
 :mod:`discovery.cluster.feed.edge_frames` defines the format.
 """
 
-from __future__ import annotations
-
 import contextlib
 from typing import Final
 

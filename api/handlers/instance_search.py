@@ -3,8 +3,6 @@
 The iterators yield ``None`` where the caller may pause. Changes during a pause may or may not be included.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Final

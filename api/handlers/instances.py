@@ -5,8 +5,6 @@ restarts a clock in the leader's memory. A *resubmission* is a registration whos
 ``EdgeAccess`` is the access of an edge's own token, with which it registers the containers of its host.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Sequence
 from typing import Annotated, Final, get_args

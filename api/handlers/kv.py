@@ -1,7 +1,5 @@
 """Handlers for the key-value store and its transactions."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import islice
 from typing import Any, Final, cast

@@ -1,7 +1,5 @@
 """Handlers for leases: grant, renew, get and revoke."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Handlers for membership changes and leadership transfer. Any node accepts them and forwards them to the leader."""
 
-from __future__ import annotations
-
 import contextlib
 from typing import Final
 from urllib.parse import urlsplit

@@ -1,7 +1,5 @@
 """Handlers for operators: events, cluster status, quotas, health, readiness, metrics and DNS lookups over HTTP."""
 
-from __future__ import annotations
-
 import ipaddress
 import itertools
 import re

@@ -1,7 +1,5 @@
 """Handlers for the services that are down or degraded: their list, their metrics, and dismissing their losses."""
 
-from __future__ import annotations
-
 import time
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """``GET /api/v1/instances?overview=``: one screen of the web UI, whatever the size of the registry."""
 
-from __future__ import annotations
-
 import contextlib
 from bisect import insort
 from collections.abc import AsyncIterator, Iterable, Iterator

@@ -5,8 +5,6 @@ Source: Prometheus, "Writing HTTP service discovery". The response is an ``appli
 so a node without state responds with 503, never with an empty list.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Sequence
 from itertools import filterfalse

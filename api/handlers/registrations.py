@@ -4,8 +4,6 @@ Each item becomes the command that its own ``PUT`` would, so it has its own revi
 items share a request, Raft entries and the wait for DNS.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """The handler that advances a rotation of the CA or the cluster secret. Any node passes the request to the leader."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final, cast
 

@@ -1,7 +1,5 @@
 """``GET …/services/{service}/selection``: the instances that a client gets under the service's policy."""
 
-from __future__ import annotations
-
 import asyncio
 import bisect
 import itertools

@@ -1,7 +1,5 @@
 """``GET …/services/{service}/sites``: the other sites that have instances of a service."""
 
-from __future__ import annotations
-
 from typing import TypedDict
 
 from aiohttp import web

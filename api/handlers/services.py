@@ -1,7 +1,5 @@
 """Handlers for namespaces and services: lists, settings and instance counts."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from typing import Final

@@ -5,8 +5,6 @@ restore is staged through Raft in parts as it arrives, and becomes visible only 
 the state that it replaces is saved.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

@@ -1,7 +1,5 @@
 """Handlers for tokens: create, list, rotate, extend and revoke. A secret appears only in the response that makes it."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Mapping
 from typing import Any, Final

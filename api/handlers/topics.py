@@ -4,8 +4,6 @@ These functions run before a blocking query starts to wait, so they also reject 
 afterwards.
 """
 
-from __future__ import annotations
-
 from discovery.api.handlers import instance_search, kv
 from discovery.api.request.context import Call
 from discovery.api.request.pagination import page_of

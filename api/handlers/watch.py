@@ -1,7 +1,5 @@
 """``GET /api/v1/watch``: stream changes as newline-delimited JSON or Server-Sent Events."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from typing import Final

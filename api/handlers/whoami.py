@@ -1,7 +1,5 @@
 """The handler that tells a client who it is and what it may do."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final, TypedDict
 

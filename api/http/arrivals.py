@@ -4,8 +4,6 @@ A request is parsed, routed and authorized before it reaches :mod:`.read_budget`
 that alone would stall the loop. Reads are therefore recognized by their first bytes and held back unparsed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Callable

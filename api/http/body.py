@@ -1,7 +1,5 @@
 """Read request bodies within limits on their size, their duration and the total size of all incomplete ones."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator

@@ -5,8 +5,6 @@ clients are disconnected. If that frees too little, the new read is rejected bef
 keeps reading never gets a truncated body.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from typing import Final

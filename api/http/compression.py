@@ -4,8 +4,6 @@ A list of 1,000 instances shrinks to a tenth in a few milliseconds. Small respon
 those that arrive while the thread is busy: a client never waits in a queue.
 """
 
-from __future__ import annotations
-
 import asyncio
 import zlib
 from concurrent.futures import ThreadPoolExecutor

@@ -6,8 +6,6 @@ of the requests only to leave their bodies alone, and changes nothing after a ch
 of the input or holds any of it back, so aiohttp alone decides where a request ends and whether it is valid.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from typing import Final

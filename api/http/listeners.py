@@ -1,7 +1,5 @@
 """Accept the connections of the HTTP and xDS servers."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -1,7 +1,5 @@
 """Limit the log lines that clients can cause. No I/O."""
 
-from __future__ import annotations
-
 from typing import Final
 
 LINES_MAX: Final = 20  # per interval

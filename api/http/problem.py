@@ -1,7 +1,5 @@
 """Format errors as RFC 9457 ``application/problem+json``, or as plain text for the Consul API. No I/O."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from discovery.api.schema.codec import encode, excerpt

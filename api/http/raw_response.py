@@ -1,7 +1,5 @@
 """Responses that are serialized in advance, head included, and sent with one write. Most clients get these."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Mapping

@@ -8,8 +8,6 @@ Reads wait in lanes, one per request path. Lanes are served round-robin, so a po
 others. Within a lane the oldest read runs first, so few responses are half built at any time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import time

@@ -5,8 +5,6 @@ responses. The guard therefore rejects a foreign ``Origin``, ``Sec-Fetch-Site: c
 stranger could control in public DNS (``docs/reference/api.md``).
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable
 from typing import Final

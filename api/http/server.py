@@ -16,8 +16,6 @@ Timeouts use ``Server.clock``, which stops while the process is paused: a reques
 late.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 import itertools

@@ -1,7 +1,5 @@
 """TLS for the HTTP listener. Each new connection gets the current certificate, so a reload needs no new socket."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Callable
 

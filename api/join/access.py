@@ -1,7 +1,5 @@
 """Authorize a join. The routes are open to the general authorizer, because no ordinary rule may imply a join."""
 
-from __future__ import annotations
-
 import time
 from typing import Protocol, cast
 

@@ -1,7 +1,5 @@
 """The rules for admitting a host: which IDs and addresses it may have, and whether it may get a token. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

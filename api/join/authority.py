@@ -1,7 +1,5 @@
 """The cluster's CA, as far as a node can share it with hosts that join and with services."""
 
-from __future__ import annotations
-
 import functools
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Handlers for ``/api/v1/join``. Only ``member`` changes the membership, and every request can be repeated."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

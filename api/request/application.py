@@ -1,7 +1,5 @@
 """What a handler may use of the application, which imports the handlers and so cannot be imported by them."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractContextManager
 from typing import Protocol

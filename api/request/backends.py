@@ -3,8 +3,6 @@
 The API reaches the DNS lookup code and the backups only through these protocols. It never imports the DNS server.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, BinaryIO, Protocol
 

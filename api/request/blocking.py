@@ -4,8 +4,6 @@ The handler is unaware of this and is called after the wait. Waiting requests ar
 that connections remain for other requests.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Cache the candidates of large services, so that a selection reads only the instances that have changed."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Hashable

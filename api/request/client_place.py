@@ -1,15 +1,11 @@
 """Decide from its IP address whether a client runs on this host, in one of its containers, or elsewhere. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from discovery.base.reserved_keys.agents import ClientPlace
-
-if TYPE_CHECKING:
-    from discovery.base.system.netlink import Link
+lazy from discovery.base.system.netlink import Link
 
 VIRTUAL_PORTS: Final = frozenset({"veth", "netkit", "dummy"})
 """The kinds of bridge ports that lead only to namespaces of this host. Any other port may lead to other machines."""

@@ -8,8 +8,6 @@ included, are written to all subscribers. Their next requests are read only afte
 requests is most of the cost of a change, and it must not delay the notification of other clients.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterator, Mapping

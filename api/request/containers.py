@@ -4,8 +4,6 @@ Every such write must be conditional on a lease or a revision. It is refused if 
 is not one of the edge's containers. If none meets it, the store refuses the write as it would for any client.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from discovery.api.request.context import Call

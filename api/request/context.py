@@ -1,7 +1,5 @@
 """The request context: a handler's inputs, its permission checks, and the headers of its response."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence

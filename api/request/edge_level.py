@@ -1,7 +1,5 @@
 """Refuse edges that are older than the previous release. They would misread the state, and show secrets of checks."""
 
-from __future__ import annotations
-
 from discovery.api.schema import codec
 from discovery.base import feature_levels
 from discovery.base.errors import Conflict

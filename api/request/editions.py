@@ -6,8 +6,6 @@ changes. So each edition borrows a past revision, if possible from before the la
 server of any release answers that at once, so a client misses nothing when the view ends or it turns to another server.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 OUTDATED_WAIT_S: Final = 0.5

@@ -1,7 +1,5 @@
 """What an endpoint declares about itself, so that edges and agents treat it alike in every API."""
 
-from __future__ import annotations
-
 from enum import Enum, auto
 
 

@@ -1,7 +1,5 @@
 """The header with which an edge fences a TTL check update; see :mod:`discovery.api.edge.fences`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Final, NamedTuple

@@ -4,8 +4,6 @@ While a service is unchanged, only the lease times and the revision in its list 
 template for each response.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Final
 

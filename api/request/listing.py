@@ -4,8 +4,6 @@ A listing scans its part of the registry once, and then follows the change log. 
 or a row sorts. It ends with a space and the name.
 """
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_left, bisect_right, insort
 from collections import Counter

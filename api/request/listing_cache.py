@@ -1,7 +1,5 @@
 """The listings that open tabs of the web UI keep reading."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Hashable
 from typing import Final

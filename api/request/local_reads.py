@@ -1,7 +1,5 @@
 """Decide which requests read the view of this host (:mod:`discovery.host.agent.view`) instead of the store."""
 
-from __future__ import annotations
-
 from ipaddress import ip_address
 
 from aiohttp import hdrs

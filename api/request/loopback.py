@@ -3,8 +3,6 @@
 The registration is accepted, because such an address can stand for a program that every host runs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -4,8 +4,6 @@ See :mod:`discovery.base.retry.server_list` for the client's side. Any client th
 members.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -1,7 +1,5 @@
 """Pagination of sorted lists with ``?limit=`` and ``?after=``."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from typing import Final

@@ -7,8 +7,6 @@ While the copy is fresh, this costs one timer for all reads. Once it is stale, t
 outlasts an election. Only if that barrier fails do the reads fail.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

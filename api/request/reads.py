@@ -3,8 +3,6 @@
 Handlers are unaware of these steps. They only read the state and build a response.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -5,8 +5,6 @@ never becomes a separator. ``{name}`` matches one segment and ``{name*}`` the re
 the rest too, up to any literal segments that follow it in the pattern, and is decoded.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import partial
 from typing import Any, Final, Literal

@@ -1,7 +1,5 @@
 """Decide which instances and failures match the words of a search. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Container
 from typing import Final, Literal
 

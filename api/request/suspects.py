@@ -1,7 +1,5 @@
 """Apply the selection rule for suspect instances in interfaces that ignore the rest of a policy. No I/O."""
 
-from __future__ import annotations
-
 from discovery.api.request import local_reads
 from discovery.api.request.context import Call
 from discovery.base import limits

@@ -1,7 +1,5 @@
 """The permissions of a token, including the limits that apply to the token of an edge."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Callable
 from typing import Final

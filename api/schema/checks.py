@@ -1,7 +1,5 @@
 """Convert health checks between JSON and the data model. No I/O. :mod:`discovery.base.validation` checks values."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 

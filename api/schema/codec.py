@@ -5,8 +5,6 @@ follow :mod:`discovery.base.syntax.inputs`. Unknown names are errors, because ig
 later.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import json

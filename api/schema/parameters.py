@@ -1,7 +1,5 @@
 """The OpenAPI schema and description of every path and query parameter. No I/O."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from discovery.api.schema.codec import DURATION_PATTERN, INTEGER_MAX, LEASE_PATTERN

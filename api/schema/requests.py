@@ -3,8 +3,6 @@
 :mod:`discovery.base.validation` has the rules for the values.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import lru_cache
 from typing import Annotated, Any, Final, TypedDict, cast

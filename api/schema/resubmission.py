@@ -3,8 +3,6 @@
 A response has a lease object instead of a TTL, and hides the secrets of checks. Putting it back changes neither.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from msgspec.structs import replace

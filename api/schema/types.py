@@ -4,8 +4,6 @@ One definition provides both, so that ``/openapi.json`` cannot promise what the 
 value. A :class:`Body` parses a JSON object with named fields.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import cached_property, partial
 from typing import Any, Final

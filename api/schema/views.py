@@ -3,8 +3,6 @@
 The class names are public OpenAPI schema names, and the docstrings are their descriptions.
 """
 
-from __future__ import annotations
-
 import datetime
 import hashlib
 import ipaddress

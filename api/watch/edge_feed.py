@@ -5,8 +5,6 @@ Changes are sent as frames in watch chunks, and a complete state as a file. An e
 reconnects resumes from the change log.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Hashable, Iterator, Mapping, Sequence
 from typing import Final

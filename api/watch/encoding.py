@@ -4,8 +4,6 @@ The changes of one revision are adjacent, and all but the last have ``"more": tr
 so that a client resumes after a complete revision.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from heapq import merge
 from operator import itemgetter

@@ -8,11 +8,9 @@ A *round* writes the new chunks to every watcher. The rounds of edges are paced 
 Changes then wait unencoded, so that they share a frame.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from discovery.api.watch import encoding
 from discovery.api.watch.encoding import Chunk, Format
@@ -20,12 +18,10 @@ from discovery.api.watch.pacing import Pacer
 from discovery.base import limits
 from discovery.base.model import ChangeSet
 from discovery.cluster.registry.topics import Topic
+lazy from discovery.api.watch.initial_state import InitialState
+lazy from discovery.api.watch.watcher import Watcher
 
 Encoder = Callable[[Topic, list[ChangeSet], Format], Iterator[Chunk | None]]
-
-if TYPE_CHECKING:
-    from discovery.api.watch.initial_state import InitialState
-    from discovery.api.watch.watcher import Watcher
 
 
 class Fanout:

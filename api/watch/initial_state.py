@@ -3,8 +3,6 @@
 A small state is shared while any watcher reads it, so that thousands of watchers that connect together cost little.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from itertools import chain
 from typing import Final

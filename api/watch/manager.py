@@ -6,8 +6,6 @@ However many clients watch, a slice blocks the event loop for at most ``SLICE_S`
 messages run between slices.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -4,8 +4,6 @@ A write costs about the same whether it carries one change or twenty. So the mor
 the next one waits, and the changes in between share it.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 WRITES_PER_S: Final = 4_000  # about a tenth of a core

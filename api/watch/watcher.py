@@ -6,12 +6,10 @@ client that does not read for too long, or whose changes were compacted, is term
 and the revision to resume after.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from discovery.api.http import read_budget
 from discovery.api.http.server import Connection
@@ -21,9 +19,7 @@ from discovery.base.model import Change, ChangeSet
 from discovery.cluster.registry.topics import index_of
 from discovery.cluster.store import Store
 from discovery.host.agent.view import HostView
-
-if TYPE_CHECKING:
-    from discovery.api.watch.manager import WatchManager
+lazy from discovery.api.watch.manager import WatchManager
 
 logger: Final = logging.getLogger(__name__)
 

@@ -9,8 +9,6 @@ A *history* is the ID of one sequence of revisions; a bootstrap, restore or reco
 of an instance is the lease with which its client registered it.
 """
 
-from __future__ import annotations
-
 from operator import attrgetter
 from typing import Annotated, Final, Literal
 

@@ -5,8 +5,6 @@ longer doing so. One that already has a metric for its failure needs only a case
 its conditions with each heartbeat. None of this enters the Raft log.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final, Literal

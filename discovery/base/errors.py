@@ -5,8 +5,6 @@ The state machine's ``apply`` never raises. It returns a :class:`discovery.base.
 after a :class:`ServerError` it may retry.
 """
 
-from __future__ import annotations
-
 from typing import Any, ClassVar, Final
 
 import msgspec

@@ -10,8 +10,6 @@ Release 0.1.0 supports level 6, 0.7.0 level 11, 0.8.0 level 12, 0.9.0 level 13, 
 0.12.0 level 16. The levels below the floor occur only in stored data.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from discovery.base.errors import ConfigError

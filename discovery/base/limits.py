@@ -5,8 +5,6 @@ that concerns a single module may be a constant of that module. The names are ex
 docs/how-it-works.md defines the term edge, and docs/reference/glossary.md the terms brake, feed and history.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 # Names and values

@@ -1,7 +1,5 @@
 """Compare two versions of a mapping, and keep counts in one."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Final
 

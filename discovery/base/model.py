@@ -14,8 +14,6 @@ A *feature level* numbers the formats and rules that all members support (:mod:`
 are encoded as arrays, so a new field goes at the end.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final, Literal
 

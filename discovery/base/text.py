@@ -3,8 +3,6 @@
 This module imports nothing else of the project, because the client library and the OCI hook use it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 

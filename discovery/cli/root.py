@@ -4,8 +4,6 @@ Exit codes: 0 success, 1 failure, 2 usage or configuration error. Click reports 
 :mod:`discovery.cli.common.output` reports errors from the server.
 """
 
-from __future__ import annotations
-
 import gc
 import pkgutil
 import signal

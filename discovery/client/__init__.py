@@ -4,76 +4,40 @@ Only the names exported here are public. Each is loaded on first use: the asynci
 needs only a few modules of this package.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import sys
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from discovery.client.async_client import (
-        AsyncClient,
-        AsyncInstanceCache,
-        AsyncKeyCache,
-        AsyncKV,
-        AsyncLock,
-        AsyncRegistrationGroup,
-        AsyncServiceRegistration,
-    )
-    from discovery.client.base import InstanceSpec, RegisterOptions
-    from discovery.client.errors import (
-        ClientClosed,
-        Conflict,
-        DiscoveryError,
-        Forbidden,
-        InvalidArgument,
-        InvalidRequest,
-        LockLost,
-        LockTimeout,
-        NoInstances,
-        NotFound,
-        OutcomeUnknown,
-        RequestRejected,
-        RevisionMismatch,
-        Unauthorized,
-        Unavailable,
-        UnexpectedResponse,
-    )
-    from discovery.client.instance import Instance, Mirror, Status
-    from discovery.client.operations import KeyValue
-    from discovery.client.service_state import Selection, SelectionGroup
-    from discovery.client.sync_client import (
-        KV,
-        Client,
-        InstanceCache,
-        KeyCache,
-        Lock,
-        RegistrationGroup,
-        ServiceRegistration,
-    )
-else:
-    # Each module is searched before those that import it.
-    _MODULES = ("errors", "instance", "operations", "service_state", "base", "sync_client")
-
-    def _lacks_extra(name: str) -> bool:
-        if not name.startswith("Async"):
-            return False
-        return sys.modules.get("aiohttp") is None and importlib.util.find_spec("aiohttp") is None
-
-    def __getattr__(name: str) -> object:
-        if name not in _EXPORTED:
-            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        if _lacks_extra(name):
-            command = f'{sys.executable} -m pip install "discovery-registry-client[asyncio]"'
-            raise ModuleNotFoundError(f"{name} needs aiohttp; install the extra with `{command}`", name="aiohttp")
-        homes = ("async_client",) if name.startswith("Async") else _MODULES
-        modules = (vars(importlib.import_module(f"{__name__}.{home}")) for home in homes)
-        globals()[name] = next(names[name] for names in modules if name in names)
-        return globals()[name]
-
-    def __dir__() -> list[str]:
-        return sorted({*globals(), *__all__})
-
+lazy from discovery.client.base import InstanceSpec, RegisterOptions
+lazy from discovery.client.errors import (
+    ClientClosed,
+    Conflict,
+    DiscoveryError,
+    Forbidden,
+    InvalidArgument,
+    InvalidRequest,
+    LockLost,
+    LockTimeout,
+    NoInstances,
+    NotFound,
+    OutcomeUnknown,
+    RequestRejected,
+    RevisionMismatch,
+    Unauthorized,
+    Unavailable,
+    UnexpectedResponse,
+)
+lazy from discovery.client.instance import Instance, Mirror, Status
+lazy from discovery.client.operations import KeyValue
+lazy from discovery.client.service_state import Selection, SelectionGroup
+lazy from discovery.client.sync_client import (
+    KV,
+    Client,
+    InstanceCache,
+    KeyCache,
+    Lock,
+    RegistrationGroup,
+    ServiceRegistration,
+)
 
 __all__ = [
     "KV",
@@ -115,6 +79,25 @@ __all__ = [
     "Unavailable",
     "UnexpectedResponse",
 ]
-_EXPORTED = frozenset(__all__)
-if not TYPE_CHECKING and _lacks_extra("AsyncClient"):  # `import *` and `help` load every listed name
-    __all__ = [name for name in __all__ if not name.startswith("Async")]
+_ASYNC_NAMES = frozenset(name for name in __all__ if name.startswith("Async"))
+
+if sys.modules.get("aiohttp") or importlib.util.find_spec("aiohttp"):
+    lazy from discovery.client.async_client import (
+        AsyncClient,
+        AsyncInstanceCache,
+        AsyncKeyCache,
+        AsyncKV,
+        AsyncLock,
+        AsyncRegistrationGroup,
+        AsyncServiceRegistration,
+    )
+else:
+    __all__ = [name for name in __all__ if name not in _ASYNC_NAMES]  # `import *` and `help` load every listed name
+
+    def _explain_missing(name: str) -> object:
+        if name not in _ASYNC_NAMES:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        command = f'{sys.executable} -m pip install "discovery-registry-client[asyncio]"'
+        raise ModuleNotFoundError(f"{name} needs aiohttp; install the extra with `{command}`", name="aiohttp")
+
+    globals()["__getattr__"] = _explain_missing  # hidden from type checkers, which would accept any misspelled name

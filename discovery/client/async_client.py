@@ -1,7 +1,5 @@
 """The asyncio client. Each registration, cache and lock has its own tasks and connections."""
 
-from __future__ import annotations
-
 import abc
 import asyncio
 import contextlib

@@ -5,8 +5,6 @@ make their writes safe to repeat. The client library uses idempotency keys. The 
 conditional on its lease or on the id being free, and retries it until its outcome is known.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -1,7 +1,5 @@
 """Run operations with asyncio."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable

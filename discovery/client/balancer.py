@@ -10,8 +10,6 @@ The service's policy selects the groups and their shares. What a failed attempt 
   unresponsive, because the next connection to a dead instance fails anyway.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Final

@@ -1,7 +1,5 @@
 """The parts of the client library that do not depend on whether it blocks: settings, arguments and readable state."""
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import functools

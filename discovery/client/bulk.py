@@ -4,8 +4,6 @@ Each item gets the response that its single request would have had. If a server 
 its items are sent one by one.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass

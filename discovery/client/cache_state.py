@@ -4,8 +4,6 @@ If the service has ``failover``, the cache replaces its watch with one that incl
 over and back without a request.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from typing import Any, Final

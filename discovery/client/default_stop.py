@@ -4,8 +4,6 @@ The handler here only stands in for the default action: the program still dies o
 :mod:`discovery.client.stop_signal`, it never replaces or delays a handler of the program.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """The exceptions of the client library."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from typing import Final

@@ -1,7 +1,5 @@
 """Update the members and the CA of a profile that ``discovery login`` wrote. No daemon does that on such a host."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import logging

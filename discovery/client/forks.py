@@ -4,8 +4,6 @@ Objects compare process IDs when they are used. A fork handler could only start 
 that fork in C do not run it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import os

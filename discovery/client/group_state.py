@@ -7,8 +7,6 @@ holder is gone.
 Worker processes with the same items share the lease. They take turns to replace it, and the last one revokes it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import logging

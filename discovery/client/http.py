@@ -5,8 +5,6 @@ A request moves to the next server after a connection error or status 429, 502, 
 redirect is followed.
 """
 
-from __future__ import annotations
-
 import _socket
 import contextlib
 import functools

@@ -1,7 +1,5 @@
 """Instances as the client library returns them, their filters and their default ids. Free of I/O."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Iterable, Mapping

@@ -5,8 +5,6 @@ members from there, so the profile itself is never rewritten. A daemon may own b
 which token file root sends to the cluster.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import os

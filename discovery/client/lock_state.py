@@ -8,8 +8,6 @@ A lease lasts at least one TTL from the moment its last acknowledged renewal was
 docs/guarantees.md). The holder considers the lock lost slightly before that time, and does so for good.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import math

@@ -4,8 +4,6 @@ A login precedes the request that needs it, so there is no thread or task to res
 intervals on the monotonic clock. If that clock stands still while the host is suspended, a 401 causes the login.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import math

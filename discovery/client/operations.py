@@ -1,7 +1,5 @@
 """The client library's requests, as operations with retries and typed errors. Free of I/O."""
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Callable, Mapping

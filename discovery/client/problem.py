@@ -1,7 +1,5 @@
 """Format an API error response (RFC 9457) as text that is safe to print to a terminal."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -5,8 +5,6 @@ The profile is ``$DISCOVERY_PROFILE``, or else the first of ``$XDG_CONFIG_HOME/d
 joined or left since it was written come from :mod:`discovery.client.known_cluster`.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import os

@@ -4,8 +4,6 @@ An *operation* is a generator that yields what it needs (a :class:`Request`, :cl
 returns its result. A runner performs each of these and sends back the response, or throws :class:`Unreachable`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import uuid

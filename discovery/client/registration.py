@@ -1,7 +1,5 @@
 """Keep one instance registered with blocking I/O, for ``discovery run`` and the container hooks."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Mapping

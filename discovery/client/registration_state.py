@@ -20,8 +20,6 @@ For example, a ready instance fails its check while an operator has drained it. 
 become ``not_ready``. The reported one is ``None``, so each step reads the instance to see whether the drain has ended.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import math

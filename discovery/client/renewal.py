@@ -1,7 +1,5 @@
 """The rules by which every client renews a lease and notices its loss. Free of I/O."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from typing import Any, Final

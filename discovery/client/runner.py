@@ -1,7 +1,5 @@
 """Run operations with blocking I/O."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import sys

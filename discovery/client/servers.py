@@ -1,7 +1,5 @@
 """The servers that a user names, as a :class:`ServerList`."""
 
-from __future__ import annotations
-
 import time
 import weakref
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """The names of services as users write them: ``SERVICE``, ``NAMESPACE/SERVICE`` or ``SERVICE.NAMESPACE``. No I/O."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from discovery.client import protocol

@@ -3,8 +3,6 @@
 The rules are those of :mod:`discovery.base.traffic.selection`, which the servers apply too.
 """
 
-from __future__ import annotations
-
 import bisect
 import itertools
 from collections.abc import Collection, Iterable, Mapping, Sequence

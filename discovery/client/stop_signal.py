@@ -7,8 +7,6 @@ A server may set its handler after the application has registered. Only the main
 interrupts it with SIGURG, which has no effect by default.
 """
 
-from __future__ import annotations
-
 import _signal  # type: ignore[import-not-found]
 import contextlib
 import logging

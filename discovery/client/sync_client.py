@@ -1,7 +1,5 @@
 """The blocking client. Each registration, cache and lock has its own threads and connections."""
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import math
@@ -26,6 +24,7 @@ from discovery.client.runner import Runner
 from discovery.client.service_names import Service
 from discovery.client.service_state import Selection, excluded
 from discovery.client.watch_state import KeyState, WatchState
+lazy from discovery.client.adapters import for_httpx, for_requests
 
 IDLE_RUNNERS_MAX: Final = 8
 
@@ -160,8 +159,6 @@ class Client(base.BaseClient, _Closing):
         """
         router = Router(self, services, zone)
         if isinstance(session, getattr(sys.modules.get("requests"), "Session", ())):
-            from discovery.client.adapters import for_requests
-
             for_requests.mount(session, router)  # type: ignore[arg-type]
         else:
             from discovery.client.adapters import for_httpx
@@ -177,8 +174,6 @@ class Client(base.BaseClient, _Closing):
         self, services: str | Iterable[str] = (), *, zone: str | None = None, **options: Any
     ) -> dict[str, Any]:
         """Return ``mounts`` for an ``httpx.Client``, with a separate ``HTTPTransport`` that gets ``options``."""
-        from discovery.client.adapters import for_httpx
-
         router = Router(self, services, zone)
         router.start_caches()
         return for_httpx.mounts(router, options, is_async=False)

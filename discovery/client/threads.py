@@ -7,8 +7,6 @@ calls the application must be a greenlet like the rest of it, and a forked child
 An application may patch after it has imported this module, so each thread decides when it starts.
 """
 
-from __future__ import annotations
-
 import _queue
 import importlib
 import logging

@@ -1,7 +1,5 @@
 """A watch with failover: if a server fails, the next one resumes after the last revision that was fully received."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import time

@@ -1,7 +1,5 @@
 """The position of a watch, and the assembly of its lines into batches. Free of I/O."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field

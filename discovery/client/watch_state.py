@@ -8,8 +8,6 @@ While no server has a leader, the agent of the client's host still knows what st
 *listens* to that agent instead of pausing between its rounds of attempts.
 """
 
-from __future__ import annotations
-
 import abc
 import copy
 import logging

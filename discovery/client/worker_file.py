@@ -4,8 +4,6 @@ Workers hold POSIX locks on single bytes of it. The kernel releases those when a
 not inherit them. Where there are no such locks or no temporary directory, each process acts as the only worker.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json

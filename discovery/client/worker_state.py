@@ -5,8 +5,6 @@ to report a status, and only the last one to leave deregisters, unless it is kno
 while any worker is. The workers coordinate through a :class:`WorkerFile`; this module does no other I/O.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Mapping
 from typing import Final

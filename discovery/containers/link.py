@@ -5,8 +5,6 @@ A connection starts with the whole records, and then carries differences. A side
 state, so neither can hold up the other.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """The lock that keeps a second container process from starting, and that tells the process id of the first."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import struct

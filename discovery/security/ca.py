@@ -5,8 +5,6 @@ the requirements of :mod:`discovery.base.credentials.server_tls`: they contain t
 for both servers and clients.
 """
 
-from __future__ import annotations
-
 import datetime
 import hashlib
 import ipaddress

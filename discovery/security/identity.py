@@ -5,21 +5,22 @@ A node signs in its own process, because a child process for each request would 
 :mod:`discovery.security.ca`: after an installation, a late import would load that module from another version.
 """
 
-from __future__ import annotations
-
 import datetime
 import math
 import os
 import re
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
+lazy from cryptography import x509
+lazy from cryptography.exceptions import UnsupportedAlgorithm
+lazy from cryptography.hazmat.primitives import hashes, serialization
+lazy from cryptography.hazmat.primitives.asymmetric import ec
+lazy from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePublicKey
+lazy from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from discovery.base.access import trust
 from discovery.base.errors import InvalidInput, Unavailable
-
-if TYPE_CHECKING:
-    from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePublicKey
 
 LIFETIME_S: Final = 72 * 3600.0
 CUT_OFF_LIFETIME_S: Final = 3600.0
@@ -102,12 +103,6 @@ def sign(issuer: Issuer, ca_key: str, csr: str, id: str, host: str, valid_s: flo
         InvalidInput: the request is invalid.
         Unavailable: the key is not that of the CA, or the CA is not valid now.
     """
-    from cryptography import x509
-    from cryptography.exceptions import UnsupportedAlgorithm
-    from cryptography.hazmat.primitives import hashes, serialization
-    from cryptography.hazmat.primitives.asymmetric import ec
-    from cryptography.x509.oid import ExtendedKeyUsageOID
-
     public, root = _requested_key(csr), x509.load_pem_x509_certificate(issuer.ca.encode())
     try:
         key = serialization.load_pem_private_key(ca_key.encode(), password=None)
@@ -140,10 +135,6 @@ def sign(issuer: Issuer, ca_key: str, csr: str, id: str, host: str, valid_s: flo
 
 def _requested_key(csr: str) -> EllipticCurvePublicKey:
     """Return the key in a certificate request. Raises InvalidInput."""
-    from cryptography import x509
-    from cryptography.exceptions import UnsupportedAlgorithm
-    from cryptography.hazmat.primitives.asymmetric import ec
-
     try:
         request = x509.load_pem_x509_csr(csr.encode())
         key = request.public_key()

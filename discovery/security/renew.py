@@ -4,8 +4,6 @@ It prints a :class:`.renewal_plan.Report` as JSON. A separate process keeps ``cr
 memory. An old node runs the newly installed version of this module, so both formats must stay compatible.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sys
 import time

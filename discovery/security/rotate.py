@@ -4,8 +4,6 @@ It reads a call of one of :data:`FUNCTIONS` from stdin and writes the result to 
 no file. An old node runs the newly installed version of this module, so the calls must stay compatible.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time

@@ -1,7 +1,5 @@
 """A supervised child process and its restart backoff."""
 
-from __future__ import annotations
-
 import logging
 import os
 import signal

@@ -5,8 +5,6 @@ process next to the node and the workers, list it in :meth:`discovery.supervisor
 restarted when it exits, stopped when the node drains, and replaced during an upgrade.
 """
 
-from __future__ import annotations
-
 import os
 import selectors
 import socket

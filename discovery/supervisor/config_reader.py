@@ -4,8 +4,6 @@ The child is ``python -m discovery.supervisor.read_config FD``. It replaces the 
 It may be of a newer version than the supervisor, so both formats must stay compatible.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 from typing import Final

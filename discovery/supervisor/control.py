@@ -21,8 +21,6 @@ From the node:
 * ``{"fatal": {"exit": 1 | 2, "text": "…"}}`` before it exits for a reason that a restart cannot fix.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import logging

@@ -5,8 +5,6 @@ secrets but never their values. During an upgrade, a supervisor may start childr
 arguments and field names must stay compatible.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import socket

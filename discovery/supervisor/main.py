@@ -12,8 +12,6 @@ SIGHUP reloads the certificates and the configuration (:mod:`discovery.base.conf
 reload of the hosts and zone files when they change. It watches them so that a hung file system cannot stop this loop.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

@@ -1,7 +1,5 @@
 """Refuse a running daemon that is older than the previous release, after this version was installed over it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

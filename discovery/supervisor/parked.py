@@ -5,8 +5,6 @@ A stopping supervisor *parks* sockets in systemd's file descriptor store (sd_not
 store is empty at all other times.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

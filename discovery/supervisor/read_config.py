@@ -1,7 +1,5 @@
 """``python -m discovery.supervisor.read_config FD``: the child process of :mod:`.config_reader`."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

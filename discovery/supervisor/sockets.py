@@ -6,8 +6,6 @@ UDP address is probed once *without* it. After that, the TCP listener, also boun
 DNS server from starting on the port.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import logging

@@ -6,8 +6,6 @@ same command line again. :func:`discovery.cli.main` finds the result through an 
 :mod:`discovery.supervisor.main` without importing anything else. The process keeps its id, name and arguments.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import importlib

@@ -1,7 +1,5 @@
 """A process of the installed version that loads during an upgrade. ``system.standby`` is its own side."""
 
-from __future__ import annotations
-
 import contextlib
 import selectors
 import signal

@@ -12,8 +12,6 @@ releases it.
 The names of the variables and the fields of :class:`Handover` must stay compatible across versions.
 """
 
-from __future__ import annotations
-
 import importlib
 import json
 import logging

@@ -5,8 +5,6 @@ replaced atomically, and only when its contents change. To find it, start at the
 names the node process. That process's parent is the supervisor, and its command line names the private directory.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import logging

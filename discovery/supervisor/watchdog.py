@@ -8,8 +8,6 @@ The loops write a timestamp to shared memory. With pings, a worker's reply would
 manager's watchdog is fed only after a check that finds no silent child, so it also covers the supervisor itself.
 """
 
-from __future__ import annotations
-
 import logging
 import signal
 from collections.abc import Callable, Sequence

@@ -9,8 +9,6 @@ An entry can also hold its response in encoded form, by the bytes of the query. 
 and exists once for each order of the addresses, so a hit only has to insert the remaining TTL.
 """
 
-from __future__ import annotations
-
 import math
 from collections import OrderedDict
 from collections.abc import Callable, Container

@@ -4,8 +4,6 @@
 depend on the client.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Collection, Sequence
 from typing import Final

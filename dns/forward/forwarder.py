@@ -10,8 +10,6 @@ forwarded it. If another server strips that option, this server still recognizes
 gave the name.
 """
 
-from __future__ import annotations
-
 import heapq
 import logging
 from collections import Counter

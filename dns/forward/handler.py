@@ -8,8 +8,6 @@ Once a query has been answered from the cache, the responder gets its later resp
 :meth:`ForwardHandler.cached_reply`, without parsing.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import hashlib

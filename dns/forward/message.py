@@ -5,8 +5,6 @@ To resist forgery (RFC 5452), a response must repeat the ID and the exact questi
 it checks every offset, and compression pointers must point backward.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from typing import Final

@@ -7,8 +7,6 @@ upstreams. Podman's ``dns.podman`` counts as special-use, because it is in the s
 serve it.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Callable, Container, Iterable, Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """Find the containers behind a name of a private project, and choose among them as one Docker host would. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import NamedTuple
 

@@ -6,8 +6,6 @@ A project that is apart on its host has no name in common with the other.
 No name of a project's service goes to an upstream. All other names are left to :mod:`.short_names`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from typing import Final, NamedTuple

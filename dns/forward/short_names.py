@@ -10,8 +10,6 @@ An engine forwards the name of a project's own container while that is down, and
 therefore search ``dns.discovery`` in place of ``default.svc.ZONE``, which would make a short name look like a full one.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from discovery.base.naming import environments

@@ -4,8 +4,6 @@ Each attempt gets a new connected socket; UDP sockets use a random source port. 
 other address or port (RFC 5452 section 9).
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import socket

@@ -4,8 +4,6 @@ An upstream is *down* after three consecutive failures. It is then tried last, a
 it responds. If all upstreams are down, all are still tried, so a wrong health state cannot cause an outage.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final
 

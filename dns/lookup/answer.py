@@ -12,8 +12,6 @@ section 4.3.2, RFC 2308 (negative responses), RFC 8020 (empty non-terminals), RF
 (SVCB and HTTPS) and RFC 6763 (DNS-SD).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

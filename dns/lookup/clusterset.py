@@ -9,8 +9,6 @@ An answer is merged from the rosters of the sites, so the zone stores no instanc
 Suspects are left out if other instances of this site can take their traffic.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 

@@ -4,8 +4,6 @@ A loop usually comes from an instance whose address is a name of its own service
 in Consul, that name then has the address of the instance's node. The same applies to a loop through several names.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterable
 from typing import Final, NamedTuple
 

@@ -9,8 +9,6 @@ These names have two more labels than instance hostnames. A name longer than 255
 because it would make the entire message or zone transfer unreadable.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Answers a query from another site if the local service has no candidate for it. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from discovery.base.traffic import selection

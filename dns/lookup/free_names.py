@@ -5,8 +5,6 @@ record, or if such a name or another zone lies below it. An alias without a read
 of its service, but still hides any wildcard, so the health of one service never sends its clients to another.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Decide which metadata TXT records may show. DNS has no credentials, and any key can hold a secret. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 

@@ -1,7 +1,5 @@
 """The result of looking up one name, and builders for address records. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import islice

@@ -6,14 +6,12 @@ The cluster set scans a service at all sites, and indexes only one answer's wort
 Nothing is cached, so nothing can become stale.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Sequence
 from functools import reduce
 from itertools import islice
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -52,9 +50,7 @@ from discovery.dns.zone.reverse import Prefix, PtrNames
 from discovery.dns.zone.service import ServiceRoster, ServiceType, is_published
 from discovery.dns.zone.service_addresses import NO_OFFER, Offer, Offers, is_offered
 from discovery.dns.zone.settings import DnsSettings
-
-if TYPE_CHECKING:  # a DNS worker must not load the store
-    from discovery.cluster.store import Store
+lazy from discovery.cluster.store import Store
 
 _UNSUPPORTED_TYPES: Final = frozenset({codes.OPT, codes.TSIG, codes.IXFR, codes.AXFR})
 
@@ -114,10 +110,14 @@ class _StoreMirrors:
         return next((spec.mirror for spec in on_node if _is_published(self._source, spec)), None)
 
 
+# A named tuple evaluates the annotations of its fields, but not an alias. A DNS worker must not load the store.
+type _Store = Store
+
+
 class _StoreOffers(NamedTuple):
     """The :class:`discovery.dns.zone.service_addresses.Offers` of a source. They never wait."""
 
-    source: Store
+    source: _Store
     balancer: Balancer
     state: AddressState
     roster: Callable[[str, str], ServiceRoster]

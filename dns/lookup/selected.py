@@ -1,7 +1,5 @@
 """Builds the records of a name whose instances are chosen by tags or by a selection policy. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 

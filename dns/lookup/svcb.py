@@ -8,8 +8,6 @@ Only a port named ``https`` produces HTTPS records, because they stop browsers f
 (section 9.5).
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable
 from typing import Final

@@ -1,7 +1,5 @@
 """DNS protocol constants, named as in the RFCs and in zone files."""
 
-from __future__ import annotations
-
 from typing import Final
 
 # Types (RFC 1035 section 3.2.2, 3596, 2782, 6891, 8945, 9460)

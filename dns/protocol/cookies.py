@@ -6,8 +6,6 @@ hash key is derived from a shared secret and the day of the timestamp, so it rot
 without coordination. Recent cookies are cached only because a lookup is cheaper than the hash.
 """
 
-from __future__ import annotations
-
 import hashlib
 import importlib
 import struct

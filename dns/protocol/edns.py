@@ -4,8 +4,6 @@ The supported options are NSID (RFC 5001), cookies (RFC 7873), TCP keepalive (RF
 errors (RFC 8914). Other options are ignored (RFC 6891 section 6.1.2) but must be well-formed.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Final
 

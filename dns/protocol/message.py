@@ -5,8 +5,6 @@ complete records. TC is set only if answer records are missing (RFC 2181 section
 explains why this path does not use dnslib.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator
 from typing import Final, NamedTuple

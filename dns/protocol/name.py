@@ -5,8 +5,6 @@ label by label. A label may contain any byte, even a dot or an encoded name, so 
 give false matches.
 """
 
-from __future__ import annotations
-
 import hashlib
 import ipaddress
 from collections.abc import Container, Iterable

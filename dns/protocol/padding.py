@@ -3,8 +3,6 @@
 The responses passed in were encoded by this server, so they are well-formed.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Final
 

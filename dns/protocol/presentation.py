@@ -5,20 +5,18 @@ dnslib splits some types into fields, but its text is not the text that the API 
 (``docs/decisions/035-dns-codec.md``).
 """
 
-from __future__ import annotations
-
 import base64
 import ipaddress
 import struct
 from collections.abc import Callable
 from typing import Any, Final
 
+lazy import dnslib  # most edges and DNS workers never need it
+
 from discovery.dns.protocol import codes, name
 
 
 def _parse(record_class: str, data: bytes) -> Any:
-    import dnslib  # on first use, because most edges and DNS workers never need it
-
     return getattr(dnslib, record_class).parse(dnslib.DNSBuffer(data), len(data))
 
 

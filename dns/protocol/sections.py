@@ -1,7 +1,5 @@
 """The sections of a response before it is encoded. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

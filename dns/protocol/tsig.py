@@ -4,8 +4,6 @@
 zone transfer.
 """
 
-from __future__ import annotations
-
 import hmac
 import struct
 from collections.abc import Mapping

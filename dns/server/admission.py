@@ -4,8 +4,6 @@ The check comes before the responder, because its caches do not look at the clie
 A stranger's message reaches the responder only if the response cannot come from a zone, or needs a valid signature.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import struct
 from collections.abc import Callable, Iterator

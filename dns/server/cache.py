@@ -15,8 +15,6 @@ To withstand floods, the cache stores only common queries (:func:`common_form`) 
 bytes, and holds no reference to a roster. See ``docs/internals/dns.md``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from itertools import chain, cycle, islice, repeat
 from typing import Final

@@ -4,8 +4,6 @@ The transports pass such a message along a chain of handlers: signed updates, qu
 for a service address, and forwarded queries.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from collections import deque

@@ -1,7 +1,5 @@
 """EDNS options that a response includes only on request: NSID, cookie and TCP keepalive."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable
 from typing import Any

@@ -12,8 +12,6 @@ is accepted only if the label lengths lead exactly to the zone's suffix.
 A *roster* is one service, indexed for lookups. A *rotation* is one round-robin order of its records.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Sequence
 from itertools import accumulate

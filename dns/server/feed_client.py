@@ -9,8 +9,6 @@ change does not delay queries. If the node process dies, the worker keeps servin
 stale after ``limits.STALE_AFTER_S``, and reconnects.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import socket

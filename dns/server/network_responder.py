@@ -4,8 +4,6 @@ Each audience (:mod:`discovery.dns.zone.audience`) has a *tag* that prefixes its
 about 0.1 us per query, so tags are used only if networks are configured or a host of the cluster runs containers.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from operator import itemgetter

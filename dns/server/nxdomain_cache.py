@@ -10,8 +10,6 @@ change of an alias clears the cache. A name among aliases and static records has
 an entry, and no pattern.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from itertools import islice
 from typing import Any, Final

@@ -3,8 +3,6 @@
 It wraps a worker's transports, so it sees the responses of every path, and is not in the way while it is off.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import logging
 from collections.abc import Callable

@@ -10,8 +10,6 @@ because all networks share 65,536 counters. While no network is near the limit, 
 later, once for all queries of a client.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import os
 import sys

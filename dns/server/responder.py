@@ -16,8 +16,6 @@ is too large for the others is never stored under the bytes of its query, but un
 without its 2-byte ID. See ``docs/internals/dns.md``.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections import Counter

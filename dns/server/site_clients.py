@@ -4,8 +4,6 @@ The default is the private addresses, and the cluster's own hosts. A container's
 which may be public, if the container shares the host's network or asks another host.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Sequence
 from typing import Final

@@ -5,8 +5,6 @@
 3. A POST has the message in its body, as ``application/dns-message``.
 """
 
-from __future__ import annotations
-
 import binascii
 from collections.abc import Mapping
 from typing import Final, NamedTuple

@@ -3,8 +3,6 @@
 This module is imported only if there is such a listener, because OpenSSL and HTTP/2 cost memory and startup time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from discovery.cluster.feed import frames
@@ -12,6 +10,7 @@ from discovery.dns.transport.loop import Loop, NestedLoop
 from discovery.dns.transport.tcp import TcpServer
 from discovery.dns.transport.tls import Certificate, TlsTransport
 from discovery.dns.zone.settings import DnsSettings
+lazy from discovery.dns.transport.https import HttpsTransport
 
 
 class EncryptedListeners:
@@ -33,8 +32,6 @@ class EncryptedListeners:
         self._refused: Callable[[], int] = lambda: 0
         self._transports = {"tls": self._tls} if tls else {}
         if https:
-            from discovery.dns.transport.https import HttpsTransport
-
             transport = HttpsTransport(self._certificate, nested)
             self._listeners += [(fd, transport) for fd in https]
             self._refused = lambda: transport.refused

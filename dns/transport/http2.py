@@ -4,8 +4,6 @@ It turns bytes into requests and responses into bytes, within the client's flow-
 :mod:`discovery.dns.transport.doh` interprets the requests.
 """
 
-from __future__ import annotations
-
 import contextlib
 from typing import Final
 

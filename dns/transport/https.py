@@ -4,8 +4,6 @@ A query over HTTP/2 costs about ten times as much CPU as one over TCP. Input is 
 that other clients are served in between.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from typing import Final

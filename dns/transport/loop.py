@@ -1,7 +1,5 @@
 """The worker's epoll event loop. It serves UDP, TCP and the connection to the node without threads or asyncio."""
 
-from __future__ import annotations
-
 import select
 from collections.abc import Callable
 from typing import Final

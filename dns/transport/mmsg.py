@@ -9,8 +9,6 @@ query's ID, address and control message. Buffer addresses are computed once, so 
 :class:`Buffers`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import functools

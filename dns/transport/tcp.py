@@ -7,8 +7,6 @@ If none is idle, the new one is closed. At the total limit, the connection that 
 A *deferred* response is one that is sent later: that of a forwarded query, a dynamic update or a zone transfer.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 import select

@@ -4,8 +4,6 @@ A worker without an encrypted listener never imports this module or OpenSSL. A h
 hundred UDP queries, so these connections run in a nested loop with a limited time slice.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import socket

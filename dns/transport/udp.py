@@ -1,7 +1,5 @@
 """DNS over UDP. Datagrams are handled in batches, on a port that all workers share (SO_REUSEPORT)."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import socket

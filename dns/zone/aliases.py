@@ -1,7 +1,5 @@
 """A DNS worker's index of the aliases that its zones allow. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Container, Iterable
 from typing import Final, Protocol
 

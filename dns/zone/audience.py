@@ -1,7 +1,5 @@
 """The clients that get the same answers because they share a host and a network. No I/O."""
 
-from __future__ import annotations
-
 import ipaddress
 from typing import NamedTuple
 

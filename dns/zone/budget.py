@@ -1,7 +1,5 @@
 """The memory budget of the indexes that queries build for packed services. No I/O."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from typing import Protocol
 

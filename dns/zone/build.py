@@ -1,7 +1,5 @@
 """The construction of an index of a large service in short steps, between which the service may change. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from typing import Final
 

@@ -4,8 +4,6 @@ They depend only on the :class:`Catalog` protocol. A worker runs them on its zon
 ``GET /api/v1/resolve``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, Protocol
 

@@ -1,7 +1,5 @@
 """The zone as the callers in a named environment see it: ``db.shop`` is their own ``db.staging--shop``. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The names of services that have recently ceased to exist. No I/O."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from discovery.base import limits

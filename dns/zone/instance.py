@@ -6,8 +6,6 @@ a hash of its ID). RDATA is stored in wire format with its length prefix (RDLENG
 An instance whose address is a host name has no address records. That name is its *alias*.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import struct
 from collections.abc import Iterable, Iterator

@@ -3,8 +3,6 @@
 It is updated incrementally, in a few microseconds per change.
 """
 
-from __future__ import annotations
-
 from discovery.dns.zone.instance import HostGroup, PublishedInstance
 from discovery.dns.zone.priority import PriorityRoundRobin
 from discovery.dns.zone.selector import Selector

@@ -4,8 +4,6 @@ The service ``web`` in the mirror namespace ``default@east`` is a :class:`SiteRo
 service ``web`` in ``default``. Failover, the cluster set and the Consul zone all read that one roster.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """The zone as the clients on one host and network see it. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from ipaddress import ip_address
 from typing import Final

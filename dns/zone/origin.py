@@ -1,7 +1,5 @@
 """The names and settings of the local zones. No I/O."""
 
-from __future__ import annotations
-
 import copy
 import struct
 import zlib

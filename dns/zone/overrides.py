@@ -1,7 +1,5 @@
 """The instances that this host's agent has overridden, because it knows better than the registry. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -3,8 +3,6 @@
 A query builds the indexes. They are dropped when the service changes or the zone's budget runs out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -11,8 +11,6 @@ JSON never contains a raw newline, so a byte search finds an instance, and a cha
 the others.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Final
 

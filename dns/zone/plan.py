@@ -9,8 +9,6 @@ A plan lasts until its instances change. Its sequences start at points derived f
 each plan of a service. The shares therefore hold even if each plan serves a single query.
 """
 
-from __future__ import annotations
-
 from bisect import bisect
 from collections.abc import Callable, Iterator, Sequence
 from itertools import accumulate, chain, count, groupby, repeat

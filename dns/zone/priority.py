@@ -1,7 +1,5 @@
 """A round-robin set that prefers elements with a low priority value when it cannot return them all (RFC 2782)."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable
 from operator import itemgetter

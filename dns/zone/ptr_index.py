@@ -4,8 +4,6 @@ A line starts with an address in a form whose prefixes are the reverse names abo
 colon and 32 hexadecimal digits for IPv6. Every reverse lookup is therefore a search for a prefix.
 """
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Container, Iterable, Iterator

@@ -3,8 +3,6 @@
 Such a service would take too long to index during a query.
 """
 
-from __future__ import annotations
-
 from sys import intern
 
 from msgspec.structs import replace

@@ -3,8 +3,6 @@
 ``7.0.0.10.in-addr.arpa`` stands for the address 10.0.0.7, and ``0.10.in-addr.arpa`` for the prefix 10.0.0.0/16.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from bisect import insort
 from collections.abc import Iterable

@@ -4,8 +4,6 @@ Changes take O(1), and each selection starts at a different element. The order d
 selections, so it is deterministic.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterator, Sequence
 from functools import lru_cache
 from math import gcd

@@ -9,8 +9,6 @@ Any client can send new combinations of tags, so a pool with many candidates is 
 of each cell, and grows by a step with each lookup. If there are too many cells to sample, the query waits for a build.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence

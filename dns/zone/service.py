@@ -7,8 +7,6 @@ A roster keeps the instances of a small service *packed* (:mod:`.packed`), and t
 (:mod:`.resident`). See ``docs/internals/dns.md``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence, Set
 from functools import lru_cache, partial
 from itertools import count, takewhile

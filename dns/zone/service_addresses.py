@@ -4,8 +4,6 @@ Some callers never resolve a name again. While an address is about to be allocat
 therefore *provisional*, and the server holds the query for a moment.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from typing import Final, NamedTuple, Protocol

@@ -1,7 +1,5 @@
 """The DNS server's settings, which a worker receives as JSON in ``--settings``."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

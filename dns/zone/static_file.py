@@ -1,7 +1,5 @@
 """Read the snapshot of the static records that the supervisor has saved."""
 
-from __future__ import annotations
-
 import logging
 from typing import Final
 

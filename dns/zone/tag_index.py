@@ -8,8 +8,6 @@ one dictionary lookup. New criteria, which the client of a prepared query templa
 the instances that have their rarest trait.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import partial

@@ -1,7 +1,5 @@
 """The instances that this host serves to its own callers in a version that the cluster lacks. No I/O."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """A DNS worker's zone: the registry's services, each as a :class:`ServiceRoster`, updated incrementally. No I/O."""
 
-from __future__ import annotations
-
 import weakref
 from collections import deque
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence, Set

@@ -11,8 +11,6 @@ Run by ``make bench``; it takes about four minutes.
     BENCH_EDGES=50 bench_agents.py               use another number of edges
 """
 
-from __future__ import annotations
-
 import os
 import resource
 import tempfile

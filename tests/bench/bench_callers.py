@@ -8,8 +8,6 @@ the method.
     bench_callers.py --page docs/performance.md   also put the totals on that page
 """
 
-from __future__ import annotations
-
 import tempfile
 from pathlib import Path
 

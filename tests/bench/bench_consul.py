@@ -7,8 +7,6 @@ Both receive the same requests. docs/internals/benchmarks.md describes the metho
     bench_consul.py --page docs/performance.md   also put the headline rows on that page
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import select

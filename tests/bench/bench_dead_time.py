@@ -8,8 +8,6 @@
     bench_dead_time.py --page docs/performance.md   also put the headline rows on that page
 """
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import itertools

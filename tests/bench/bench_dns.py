@@ -10,8 +10,6 @@ is skipped. Forwarded queries go to a loopback server in this process.
     bench_dns.py --page docs/performance.md   also put the headline rows on that page
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -7,8 +7,6 @@ For the first three minutes a delta has every instance.
     bench_eureka.py                              print the table
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

@@ -8,8 +8,6 @@ describes the method.
     bench_http.py --page docs/performance.md   also put the headline rows on that page
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import itertools

@@ -7,8 +7,6 @@ whole process, with cached bytecode.
     bench_install.py commands                     run only the rows with these prefixes
 """
 
-from __future__ import annotations
-
 import itertools
 import platform
 import resource

@@ -8,8 +8,6 @@ reuses its connections, whereas each TCP connection needs a TLS handshake.
     bench_mesh.py TCP                          run only the rows with these prefixes
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import statistics

@@ -12,8 +12,6 @@ The row ``changes`` measures the CPU time of a change under load. It needs no pa
     bench_overlay.py --page docs/performance.md   also put the first two rows on that page
 """
 
-from __future__ import annotations
-
 import json
 import shlex
 import statistics

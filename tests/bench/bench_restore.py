@@ -11,8 +11,6 @@ Run by ``make bench``; it takes about five minutes.
     BENCH_ROUNDS=1 bench_restore.py               restore each size only once
 """
 
-from __future__ import annotations
-
 import math
 import os
 import sys

@@ -13,8 +13,6 @@ after 5 s. The difference has two standard errors, from its spread over the minu
     MINUTES=3 bench_saturation.py                    call them for 3 minutes instead of 20
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -8,8 +8,6 @@ Raft snapshot, because both start by copying the tables in one step.
     bench_scale.py --page docs/performance.md   also put the headline rows on that page
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

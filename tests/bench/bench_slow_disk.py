@@ -6,8 +6,6 @@ write, and sends heartbeats one after another until the write returns.
     bench_slow_disk.py                              print the table
 """
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import sys

@@ -8,8 +8,6 @@ until a watch on the mirror reports it.
     bench_sync.py "10000 "                     run only the rows with these prefixes
 """
 
-from __future__ import annotations
-
 import random
 import statistics
 import sys

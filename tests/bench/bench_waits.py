@@ -7,8 +7,6 @@ It needs root, for a network namespace. Run by ``make bench``; it takes about fo
     bench_waits.py --page docs/performance.md   also put the headline rows on that page
 """
 
-from __future__ import annotations
-
 import datetime
 import itertools
 import os

@@ -7,8 +7,6 @@ and for the response that shows it to one client. A second table compares a serv
     bench_xds.py grpc                         run only the rows with these prefixes
 """
 
-from __future__ import annotations
-
 import json
 import tempfile
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Fixtures of the drills: clusters of real processes, and a way to print measurements."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Changes of member addresses on real processes."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Sequence

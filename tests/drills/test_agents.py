@@ -3,8 +3,6 @@
 ``AGENT_RESTARTS`` sets the number of restarts in the long tests.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterator, Sequence

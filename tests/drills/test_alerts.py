@@ -1,7 +1,5 @@
 """A real Prometheus, configured as the manual says, alerts on the services and hosts of a secured cluster."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import socket

@@ -1,7 +1,5 @@
 """The arm64 files of ``make dist``, under qemu-user. The emulator cannot show speed, memory ordering or page sizes."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import subprocess

@@ -1,7 +1,5 @@
 """The audit trail, dates and log rotation on a cluster that ``init`` and ``join`` made."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

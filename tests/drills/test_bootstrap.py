@@ -1,7 +1,5 @@
 """``serve --restore`` on real processes: bad files, crashes, and nodes that were given no backup."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from functools import partial

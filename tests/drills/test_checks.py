@@ -1,7 +1,5 @@
 """Active checks on real nodes and edges: results, restarts, and takeovers before any lease expires."""
 
-from __future__ import annotations
-
 import re
 import threading
 import time

@@ -1,7 +1,5 @@
 """The clients' files of a host follow the members and the CA, also under a systemd unit that 0.7.0 installed."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

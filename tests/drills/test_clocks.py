@@ -1,7 +1,5 @@
 """Wall and monotonic clocks that jump or differ between hosts, on real processes. Leases are unaffected."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import subprocess

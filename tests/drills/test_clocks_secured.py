@@ -1,7 +1,5 @@
 """A wrong wall clock at one host of a cluster from ``init`` and ``join``."""
 
-from __future__ import annotations
-
 import json
 import os
 import time

@@ -3,8 +3,6 @@
 Every lease and check interval is longer than the test, so only the state of its port can take a provider out of DNS.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import socket

@@ -1,7 +1,5 @@
 """DNS in a company network, on hosts that ``init`` and ``join`` set up. All servers are in the test's namespaces."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The unmodified example in docs/examples/compose/multi-host, on two Docker hosts that follow a node on a third."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import shutil

@@ -1,7 +1,5 @@
 """An existing ``/etc/consul.d``: on a joined edge, and beside the real Consul."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 No route leaves the hosts' network. With ``CONSUL_PROGRAMS_SYSTEM=consul``, Terraform and Vault run against real Consul.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 from collections.abc import Iterator

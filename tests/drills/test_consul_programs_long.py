@@ -3,8 +3,6 @@
 With ``CONSUL_PROGRAMS_SYSTEM=consul`` the same tests run against real Consul.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path

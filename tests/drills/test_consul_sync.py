@@ -1,7 +1,5 @@
 """``discovery sync consul`` against a real Consul server, in both directions."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -1,7 +1,5 @@
 """What one change in a real Consul costs ``discovery sync consul``, and that it misses none."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Callable, Iterable, Iterator

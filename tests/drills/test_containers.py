@@ -1,7 +1,5 @@
 """Containers on real engines appear in every node's DNS when they start and disappear when they exit."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

@@ -1,7 +1,5 @@
 """Docker-specific behavior: draining on stop, OOM kills, restarts, and failures of containerd and shims."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

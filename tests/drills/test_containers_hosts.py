@@ -1,7 +1,5 @@
 """Containers on networked hosts resolve each other by name, and recover after their host is partitioned."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Calls by name between the containers of a node and an edge that ``init`` and ``join`` have given the overlay."""
 
-from __future__ import annotations
-
 import json
 import re
 

@@ -1,7 +1,5 @@
 """The container tracker with Compose, Swarm, Registrator's variables, and relays in front of the engine's socket."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Podman-specific behavior: killed conmon processes, which Podman never notices, and pods."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Docker and Podman on the hosts of a cluster that ``init`` and ``join`` have set up, without the network."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

@@ -1,7 +1,5 @@
 """The container tracker as a child process of ``discovery serve`` or ``discovery edge``."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 The instances are permanent, so only a mark can take one out of DNS.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 

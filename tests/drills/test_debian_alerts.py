@@ -1,7 +1,5 @@
 """A real Prometheus tells a crash loop from routine work with Docker 26 and Podman 5, on hosts that boot."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Iterator

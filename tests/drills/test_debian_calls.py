@@ -1,7 +1,5 @@
 """Who calls whom: two nodes and an edge count the calls of their containers, and the commands show them."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -3,8 +3,6 @@
 Each host runs one member of each. The guide's settings are added to those that the programs also need on one host.
 """
 
-from __future__ import annotations
-
 import json
 import re
 

@@ -1,7 +1,5 @@
 """Containers swap their addresses on a host that cannot write to the registry. Each answers with its own name."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tracking alone with Docker 26 and Podman 5, and the setup of container hosts, on Debian hosts that boot."""
 
-from __future__ import annotations
-
 import json
 import re
 import time

@@ -1,7 +1,5 @@
 """Dead servers, a stopped daemon, and Docker's names: a project on three hosts behaves as it does on one."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections import Counter

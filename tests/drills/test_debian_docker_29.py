@@ -1,7 +1,5 @@
 """The README's Compose example on Docker 29, with each of its firewall backends."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -3,8 +3,6 @@
 The only node is in staging. Its daemon thus answers production's containers while their own is stopped.
 """
 
-from __future__ import annotations
-
 import contextlib
 from dataclasses import dataclass
 

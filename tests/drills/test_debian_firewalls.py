@@ -3,8 +3,6 @@
 test_debian_names.py and test_debian_overlay.py cover ufw.
 """
 
-from __future__ import annotations
-
 import json
 import re
 

@@ -1,7 +1,5 @@
 """The examples of docs/guides/hooks.md, unchanged, on a node and an edge that `init` and `join` have set up."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from functools import partial

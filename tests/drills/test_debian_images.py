@@ -1,7 +1,5 @@
 """The image under Docker 26 and Podman 5, on Debian hosts that boot with systemd."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

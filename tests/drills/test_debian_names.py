@@ -3,8 +3,6 @@
 The clusters only track their containers, and apply what `init` and `join` print. Every host runs ufw.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

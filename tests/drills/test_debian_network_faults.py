@@ -1,7 +1,5 @@
 """The container network during faults and deployments, on a node and an edge with Docker, and an edge with Podman."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections import Counter

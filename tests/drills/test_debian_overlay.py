@@ -1,7 +1,5 @@
 """The overlay's guide, unit and conditions on hosts that boot: a node with Docker 28, and an edge with Podman."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -3,8 +3,6 @@
 The tests run in order, on one cluster.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import shutil

@@ -1,7 +1,5 @@
 """The manual's remedies for containers that need port 53 or their own name, and `explain --from`, on real Docker."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

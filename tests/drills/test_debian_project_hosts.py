@@ -1,7 +1,5 @@
 """A project spans hosts only when it is shared, and each service gets its calls on one host unless it has replicas."""
 
-from __future__ import annotations
-
 import functools
 import json
 import re

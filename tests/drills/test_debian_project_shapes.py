@@ -1,7 +1,5 @@
 """The shapes of ten public Compose projects behave on two hosts as they do on one host that has only Docker."""
 
-from __future__ import annotations
-
 import itertools
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Compose projects that span three Docker hosts with the container network, and stay private."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 

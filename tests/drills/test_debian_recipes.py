@@ -1,7 +1,5 @@
 """The manual's recipes for script checks, on Debian hosts that boot with systemd."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

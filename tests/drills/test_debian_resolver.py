@@ -1,7 +1,5 @@
 """``discovery setup-resolver`` on Debian hosts that boot, with systemd-networkd and with NetworkManager."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A graceful stop under the real systemd and Docker, on the edge of a cluster from `init` and `join`."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import time

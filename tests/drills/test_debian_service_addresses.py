@@ -1,7 +1,5 @@
 """Service addresses on three hosts that boot, with Docker and Podman, and with nginx, HAProxy, Java, gRPC and UDP."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import ipaddress

@@ -1,7 +1,5 @@
 """The guide to service addresses, a blocked tunnel and a restore, on three hosts that boot."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

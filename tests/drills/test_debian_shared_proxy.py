@@ -3,8 +3,6 @@
 They run on the edge. The servers expose no port.
 """
 
-from __future__ import annotations
-
 import base64
 import gzip
 import hashlib

@@ -1,7 +1,5 @@
 """The manual's steps to stop tracking, on a node with Docker and an edge with Podman."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

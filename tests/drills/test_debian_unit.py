@@ -1,7 +1,5 @@
 """What systemd shows of the daemon at a boot and after a reload, on a cluster from ``init`` and ``join``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -3,8 +3,6 @@
 The hosts boot with systemd, and serve DNS on port 53.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import json

@@ -1,7 +1,5 @@
 """Full, slow, failing and corrupted disks on real processes: what is refused, what keeps working, and recovery."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

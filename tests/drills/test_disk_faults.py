@@ -1,7 +1,5 @@
 """Exceeded quotas, exhausted inodes, read-only disks, and syncs that fail on a full disk, on real processes."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """An agent reports a full disk, and acknowledges nothing that only its memory holds (guarantee 12)."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """The commands that ``members remove`` prints leave no connection that the old CA has authenticated."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """DNS on hosts with public addresses serves only the cluster's own network. All hosts are the test's namespaces."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

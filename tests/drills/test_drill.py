@@ -1,7 +1,5 @@
 """``discovery drill all`` on a ``discovery dev`` cluster: scenarios, reports and cleanup."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable

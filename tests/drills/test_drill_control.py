@@ -1,7 +1,5 @@
 """``discovery drill`` on a ``discovery dev`` cluster: interruption and refusals."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

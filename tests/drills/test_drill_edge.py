@@ -1,7 +1,5 @@
 """``discovery drill edge-partition`` on the host of a real edge, with the firewall rule of docs/drill.md."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import signal

@@ -1,7 +1,5 @@
 """A drill fails when its commands succeed without causing the fault."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """``discovery drill partition`` with a real network partition, using separate hosts and a ``--config`` file."""
 
-from __future__ import annotations
-
 import json
 import re
 import signal

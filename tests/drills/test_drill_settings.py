@@ -1,7 +1,5 @@
 """A drill on a healthy cluster that has a default brake, a rate limit or a restricted token."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Iterator

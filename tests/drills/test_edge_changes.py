@@ -1,7 +1,5 @@
 """A small version of the benchmark with 1,000 edges under changes. It checks what arrives, and not how quickly."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from pathlib import Path
 

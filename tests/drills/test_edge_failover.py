@@ -1,7 +1,5 @@
 """An edge of three real nodes that hang and die."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Iterator
 

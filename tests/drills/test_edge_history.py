@@ -1,7 +1,5 @@
 """An edge whose cluster is replaced by a new one at the same address."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from pathlib import Path

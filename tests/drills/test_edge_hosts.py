@@ -1,7 +1,5 @@
 """An edge on its own host, with nodes on loopback or that vanish without closing their connections."""
 
-from __future__ import annotations
-
 import re
 import time
 from pathlib import Path

@@ -3,8 +3,6 @@
 The goals are 1 s, and 1 % of a core per edge. The edges share one process (:mod:`harness.bench.edge_load`).
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

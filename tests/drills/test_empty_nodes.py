@@ -1,7 +1,5 @@
 """Nodes with an empty data directory: what ``status`` says, and how the chart's ``setup`` makes them members."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 

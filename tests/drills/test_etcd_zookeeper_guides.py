@@ -1,7 +1,5 @@
 """The commands of the etcd and ZooKeeper guide move three instances, which keep their names and equal shares."""
 
-from __future__ import annotations
-
 import contextlib
 from collections import Counter
 from collections.abc import Iterator

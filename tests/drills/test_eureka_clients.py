@@ -4,8 +4,6 @@ The Spring service ``orders`` and the Python service ``stock`` each run on the m
 over HTTPS, and on an edge. They keep their default intervals, and run from the first test to the last.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import signal

@@ -1,7 +1,5 @@
 """A real Eureka server and a secured cluster get the same requests, and differ only as the reference says."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import http.client

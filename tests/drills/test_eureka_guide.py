@@ -1,7 +1,5 @@
 """The commands of the Eureka guide start an application, and move running ones from a real Eureka server."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections import Counter

@@ -1,7 +1,5 @@
 """Real clients use a secured cluster with settings that are careless, but harmless at a Eureka server."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 

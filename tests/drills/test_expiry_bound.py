@@ -4,8 +4,6 @@ A dead instance leaves every connected node within TTL + 250 ms after its last h
 is later.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

@@ -1,7 +1,5 @@
 """A cluster behind a TCP load balancer, with hosts that reach nothing else of it."""
 
-from __future__ import annotations
-
 import json
 import sys
 import tomllib

@@ -1,7 +1,5 @@
 """Steady calls with every adapter to three uvicorn providers, which are killed, deployed and frozen."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Node failures under load must not lose acknowledged writes, live instances or DNS answers."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import signal

@@ -3,8 +3,6 @@
 ``docs/internals/testing.md`` describes the test and its environment variables.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable

@@ -4,8 +4,6 @@ The host has ``python3.15`` beside Debian's older ``python3``. It has no git and
 packages that ``tests/install-layers`` has fetched.
 """
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """The examples of the guides to DNS and its clients, at a node and at an edge of a cluster from ``init``."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The examples of the guides to Envoy, gRPC and the mesh, at a node and at an edge of a cluster from ``init``."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """The operator's part of the guide to logins, on three nodes and an edge from ``init`` and ``join``."""
 
-from __future__ import annotations
-
 import contextlib
 import shlex
 import ssl

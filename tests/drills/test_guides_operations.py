@@ -1,7 +1,5 @@
 """The examples of the pages on operations and drills, at a node and at an edge of a cluster from ``init``."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

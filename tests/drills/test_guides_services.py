@@ -1,7 +1,5 @@
 """The examples of the guides to registering services, at a node and at an edge of a cluster from ``init``."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The examples of the guides to the syncs, at a node and at an edge of a cluster from ``init`` and ``join``."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The Helm chart under real kubelets, with the commands of docs/deploy/kubernetes.md. The tests share one release."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 

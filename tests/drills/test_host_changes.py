@@ -1,7 +1,5 @@
 """Removal, a change of address and the rebuild of a lost cluster, on machines that ``init`` and ``join`` set up."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import time

@@ -1,7 +1,5 @@
 """A node survives cgroup limits on its CPU, memory and disk operations, and being frozen."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Copied, renamed and moved hosts, on machines that ``init`` and ``join`` set up."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """An agent and the registry agree again after a cut, a failure and a restore (guarantee 12)."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -1,7 +1,5 @@
 """Identities on hosts made by ``init`` and ``join``: across a cut link, a rotation, a new node and a rebuild."""
 
-from __future__ import annotations
-
 import json
 import time
 from pathlib import Path

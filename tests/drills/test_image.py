@@ -4,8 +4,6 @@ These tests are in one file because they share one build. Nothing is downloaded;
 The commands for the three nodes are taken from docs/deploy/docker.md.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """A joined cluster with two-minute certificates outlives three renewals and its first host, and evicts nothing."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Sequence

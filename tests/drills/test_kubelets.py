@@ -1,7 +1,5 @@
 """``deploy/kubernetes`` under real kubelets, installed with the commands of docs/deploy/kubernetes.md."""
 
-from __future__ import annotations
-
 import re
 import textwrap
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Traffic to exported Services through a real kube-proxy and a real gateway, in network namespaces."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import http.server

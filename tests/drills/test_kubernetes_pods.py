@@ -3,8 +3,6 @@
 The test stands in for the kubelet and the controllers. There is no kube-proxy, so cluster IPs are not used.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import secrets

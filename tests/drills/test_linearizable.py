@@ -1,7 +1,5 @@
 """Histories of concurrent clients on real clusters are linearizable under kills, pauses and partitions."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Clients on hosts in two zones get the instances of their own zone, and fail over to the other zone and back."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """Workloads that log in with a JWT at an edge of a cluster from ``init`` and ``join``, through renewals and faults."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

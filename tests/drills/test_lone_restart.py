@@ -1,7 +1,5 @@
 """A node that restarts without a quorum serves the last write that it served before."""
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 from pathlib import Path

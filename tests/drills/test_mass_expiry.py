@@ -1,7 +1,5 @@
 """When thousands of instances expire at once, they leave the DNS of all nodes promptly and never early."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -1,7 +1,5 @@
 """Adding, removing and replacing members of a real cluster under load loses no write and causes no long gap."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

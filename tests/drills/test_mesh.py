@@ -1,7 +1,5 @@
 """Sidecars with real Envoy on a healthy cluster of three nodes and two edges, which all tests share."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

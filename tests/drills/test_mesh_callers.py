@@ -1,7 +1,5 @@
 """Callers without a sidecar: gRPC through xDS, and nginx and HAProxy with the files in ``docs/examples/``."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import shlex

@@ -1,7 +1,5 @@
 """How often a pair of sidecars delivers a request that harms the instances of its service."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 

@@ -1,7 +1,5 @@
 """Sidecars with real Envoy during wrong clocks, full disks, revocations and restores."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections import Counter

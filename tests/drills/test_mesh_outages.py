@@ -1,7 +1,5 @@
 """Sidecars with real Envoy and short-lived certificates: renewal, CA rotation, outages, and the loss of nodes."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import ssl

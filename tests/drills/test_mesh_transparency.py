@@ -1,7 +1,5 @@
 """Calls through two sidecars, from a node to an edge, have the results of direct calls."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

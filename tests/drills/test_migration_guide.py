@@ -4,8 +4,6 @@ The new cluster comes from ``discovery init`` and ``join``. Each host is a loopb
 The test plays the part of systemd.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import shlex

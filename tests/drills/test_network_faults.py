@@ -1,7 +1,5 @@
 """Packet loss, resets, link failures, low bandwidth, delay, duplication and reordering between real nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

@@ -3,8 +3,6 @@
 The cluster is one that ``discovery init`` has made, and every program has its usual ports.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

@@ -1,7 +1,5 @@
 """The overlay on Linux 5.10 with nftables 0.9.8, which refuse rules that later versions accept."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import subprocess

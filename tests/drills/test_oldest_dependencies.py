@@ -1,7 +1,5 @@
 """The product works with the lower bounds of all its dependencies at once, which ``requirements/oldest.txt`` pins."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

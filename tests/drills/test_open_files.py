@@ -1,7 +1,5 @@
 """Busy clients and a low limit of open files do not make an agent fail healthy services."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import resource

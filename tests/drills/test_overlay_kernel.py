@@ -1,7 +1,5 @@
 """Who reaches what through the overlay's rules, in the kernel. The hosts have a firewall like Docker's."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from concurrent.futures import ThreadPoolExecutor

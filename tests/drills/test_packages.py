@@ -3,8 +3,6 @@
 The upgrades start from the files of the previous release, which has an older Python.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import itertools

@@ -1,7 +1,5 @@
 """The package of ``make dist`` with the oldest supported engines: Debian 12's Docker 20.10 and Podman 4.3."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Locks, strong reads and writes on a host whose links are cut. All settings are the defaults."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import signal

@@ -4,8 +4,6 @@ Each Patroni uses the agent on its own host. The test runs on the bridge, so it 
 With ``CONSUL_PROGRAMS_SYSTEM=consul``, the failover test runs against real Consul.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import threading

@@ -4,8 +4,6 @@ The data directories are on an ext4 image on tmpfs. The nodes are frozen and the
 the copy lacks whatever the kernel had not written back. The cluster then restarts from the copy.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shutil

@@ -1,7 +1,5 @@
 """Who reaches a container of a private project, with the real rules. The hosts have a firewall like Docker's."""
 
-from __future__ import annotations
-
 import socket
 import time
 from concurrent.futures import ThreadPoolExecutor

@@ -4,8 +4,6 @@ Half of the instances are registered through the Consul API.
 Meanwhile, instances of that service with a 3 s TTL send heartbeats or expire. ``STORM_SECONDS`` shortens each storm.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

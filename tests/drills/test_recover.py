@@ -1,7 +1,5 @@
 """``discovery recover`` on real processes."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 from concurrent.futures import ThreadPoolExecutor, wait

@@ -1,7 +1,5 @@
 """A mistaken ``discovery recover``: when it does no harm, and how it is undone."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 from pathlib import Path

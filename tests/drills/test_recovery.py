@@ -1,7 +1,5 @@
 """The procedures of docs/recovery.md for lost and misconfigured nodes, with a live client and an edge."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from pathlib import Path

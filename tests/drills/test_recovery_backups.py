@@ -1,7 +1,5 @@
 """The procedures of docs/recovery.md for restoring a backup, with a live client and an edge."""
 
-from __future__ import annotations
-
 import json
 import re
 from concurrent.futures import ThreadPoolExecutor

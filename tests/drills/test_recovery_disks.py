@@ -1,7 +1,5 @@
 """The procedures of docs/recovery.md for corrupt logs and full disks, with a live client and an edge."""
 
-from __future__ import annotations
-
 import http.client
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Hosts made by ``init`` and ``join`` get new credentials: a removed node by joining again, and any host's token."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """An interrupted restore leaves every node empty, and the next restore succeeds."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import socket

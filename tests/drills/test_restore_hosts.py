@@ -1,7 +1,5 @@
 """What a restore and a revocation do to the services of a host (guarantees 12 and 14), after ``init`` and ``join``."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import shutil

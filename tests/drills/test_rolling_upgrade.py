@@ -4,8 +4,6 @@ Starting the daemons is the main cost, so one scenario checks all the data. The 
 answers a list of queries. Every later state of every host must give the same answers, and may only add fields.
 """
 
-from __future__ import annotations
-
 import base64
 import gzip
 import http.client

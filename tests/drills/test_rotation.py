@@ -1,7 +1,5 @@
 """``certs rotate`` and ``secret rotate`` on hosts made by ``init`` and ``join``: under traffic, and with kills."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

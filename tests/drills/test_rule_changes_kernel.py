@@ -1,7 +1,5 @@
 """The kernel's tables after a series of changes, which send only what differs."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 import re

@@ -1,7 +1,5 @@
 """Where the kernel sends the calls to a service address. The hosts have a firewall like Docker's."""
 
-from __future__ import annotations
-
 import socket
 import time
 from collections import Counter

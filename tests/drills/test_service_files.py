@@ -1,7 +1,5 @@
 """Service files and script checks on real nodes and edges."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import signal

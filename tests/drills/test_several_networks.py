@@ -1,7 +1,5 @@
 """Hosts with two networks that choose their addresses by interface or CIDR."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

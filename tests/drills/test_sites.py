@@ -1,7 +1,5 @@
 """Two sites with a round trip of 80 ms between them: a service fails over and back, and the link is cut."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import statistics

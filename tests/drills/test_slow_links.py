@@ -1,7 +1,5 @@
 """Hosts that lag behind a slow link, on a cluster from ``init`` and ``join`` (guarantees 13, 14 and 15)."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

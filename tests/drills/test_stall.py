@@ -1,7 +1,5 @@
 """With 100,000 live instances, none is evicted and no heartbeat is delayed for long."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """All nodes are replaced: which edges follow, what the operator is told, and how the others are repaired."""
 
-from __future__ import annotations
-
 import json
 import time
 

@@ -1,7 +1,5 @@
 """Network cuts that a client survives are no crash loop, while real crashes are, after ``init`` and ``join``."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """``discovery sync cluster`` between real clusters."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -1,7 +1,5 @@
 """Every kind of planned leadership transfer carries the remaining TTLs over, on real processes."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import time

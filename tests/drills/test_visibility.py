@@ -1,7 +1,5 @@
 """A registration resolves immediately, and a dead instance leaves DNS on time and never early."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

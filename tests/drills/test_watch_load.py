@@ -4,8 +4,6 @@ The goal is a p99 of 250 ms on an idle two-core machine. The long variant allows
 variant uses fewer clients, and only checks that every client receives every change.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import resource

@@ -4,8 +4,6 @@ The clients switch between nodes. Some read slowly, and one pauses until the cha
 ``tests/harness/checkers/watches.py`` checks their events.
 """
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import random

@@ -4,8 +4,6 @@ The users are two edges, a gunicorn application, a client of the nodes, a sync i
 each edge. None of them is restarted or reconfigured.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Build the store command that registers an instance."""
 
-from __future__ import annotations
-
 import itertools
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Read the examples of a manual page, and run them in one shell or on several machines."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """An issuer of JWTs for tests."""
 
-from __future__ import annotations
-
 import datetime
 import json
 import time

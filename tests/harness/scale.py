@@ -1,7 +1,5 @@
 """The number of examples and seeds: few by default, and all in ``make test-long``, which sets ``TESTS_FULL``."""
 
-from __future__ import annotations
-
 import os
 
 

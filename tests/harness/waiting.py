@@ -1,7 +1,5 @@
 """Wait for a condition: :func:`eventually` in a synchronous test, and :func:`until` in an asynchronous one."""
 
-from __future__ import annotations
-
 import asyncio
 import http.client
 import time

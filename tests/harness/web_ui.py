@@ -1,7 +1,5 @@
 """Steps that a user takes in the web UI, on a page of Playwright, and hosts that report calls for its map."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Nodes as agents, with real processes: bootstrap, restart and restore."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """An alias check reveals the health of another service, so every way to register one needs ``read`` on it."""
 
-from __future__ import annotations
-
 import pytest
 
 from harness.cluster.installations import Host

@@ -1,7 +1,5 @@
 """The attendant as a real process, with real container processes and a scripted HTTP server."""
 
-from __future__ import annotations
-
 import os
 import resource
 import signal

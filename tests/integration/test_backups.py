@@ -1,7 +1,5 @@
 """Every cluster from ``init`` has backups, and the restore of a wrong file can be undone."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import shutil

@@ -3,8 +3,6 @@
 Each is rejected in the error format of its API, the state is unchanged, and memory does not grow.
 """
 
-from __future__ import annotations
-
 import http.client
 import itertools
 import json

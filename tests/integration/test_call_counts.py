@@ -1,7 +1,5 @@
 """The counts of 100 simulated edges, which use three real nodes."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest

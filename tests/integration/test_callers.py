@@ -1,7 +1,5 @@
 """``allow_from`` and ``discovery explain --from SERVICE`` on clusters made by ``init`` and ``join``."""
 
-from __future__ import annotations
-
 import json
 import signal
 from contextlib import ExitStack

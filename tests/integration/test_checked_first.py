@@ -1,7 +1,5 @@
 """An instance is served only after its check has passed, and no request overrules a check that fails."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import subprocess

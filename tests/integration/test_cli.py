@@ -1,7 +1,5 @@
 """The basic client commands at a node and at an edge."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Commands show and select containers by the addresses that callers see, against a real node."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 

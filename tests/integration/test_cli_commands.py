@@ -1,7 +1,5 @@
 """Registration, drains, service settings, and copying keys and backups, against a real node."""
 
-from __future__ import annotations
-
 import base64
 import json
 import socket

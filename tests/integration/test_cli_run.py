@@ -1,7 +1,5 @@
 """``discovery run`` against a real node: DNS answers while a command runs, drains and dies."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Three real nodes: bootstrap, registration on any node, resolution on all nodes, and failover after kill -9."""
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 import json

@@ -1,7 +1,5 @@
 """The CNI plugin chained after the real bridge and host-local plugins, run by a test runtime and by Podman."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -1,7 +1,5 @@
 """Unset shell variables and unanswered writes, on a cluster from ``init`` and ``join``."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import signal

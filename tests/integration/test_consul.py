@@ -1,7 +1,5 @@
 """The Consul API against real nodes with unmodified clients: py-consul, node-consul, dig and VictoriaMetrics."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """The Consul API of real nodes: locks, writes at a node that lags behind, and unmodified clients."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

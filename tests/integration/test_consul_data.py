@@ -1,7 +1,5 @@
 """Moving the keys and ACL tokens of a real Consul."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """HAProxy with the settings of Consul's tutorials, at a node and at an edge."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 from collections import Counter

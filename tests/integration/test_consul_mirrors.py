@@ -1,7 +1,5 @@
 """Mirrored instances in the Consul API of a real node and edge: takeover by service files, and other sites."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from concurrent.futures import ThreadPoolExecutor

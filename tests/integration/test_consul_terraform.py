@@ -1,7 +1,5 @@
 """Terraform's Consul provider on a secured cluster, at a node and at an edge."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Continuous changes do not fill the disk: the log is truncated after snapshots, and old snapshots are removed."""
 
-from __future__ import annotations
-
 import os
 import random
 import time

@@ -1,7 +1,5 @@
 """c-ares with its cache, which keeps NODATA for an hour unless the response has a record besides the SOA."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path

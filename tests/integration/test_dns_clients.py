@@ -1,7 +1,5 @@
 """A real worker, queried with dig and its EDNS options."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import time

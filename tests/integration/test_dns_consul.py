@@ -1,7 +1,5 @@
 """The Consul zone of a real node: from a request to the Consul API to the answers of its workers."""
 
-from __future__ import annotations
-
 import pytest
 
 from harness.cluster.nodes import Node

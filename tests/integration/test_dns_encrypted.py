@@ -1,7 +1,5 @@
 """DNS over TLS and HTTPS with a real worker: real clients, the transport, and misbehaving clients."""
 
-from __future__ import annotations
-
 import base64
 import concurrent.futures
 import contextlib

@@ -1,7 +1,5 @@
 """A worker under floods: memory stays bounded, and many TCP connections do not delay UDP queries."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 import resource

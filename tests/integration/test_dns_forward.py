@@ -1,7 +1,5 @@
 """Forwarding through a real worker and real sockets, with healthy, faulty and silent upstreams."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import socket

@@ -1,7 +1,5 @@
 """A node with two workers under load, each paused in turn: no response is older than an acknowledged write."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

@@ -1,7 +1,5 @@
 """A real worker with the real feed server: writes are resolvable when visible, also across a node restart."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Aliases and static records on a real node and edge, and wildcards compared with NSD."""
 
-from __future__ import annotations
-
 import os
 import random
 import signal

@@ -1,7 +1,5 @@
 """A real node with clients on two loopback networks, over UDP, TCP and HTTP."""
 
-from __future__ import annotations
-
 import json
 import socket
 

@@ -1,7 +1,5 @@
 """A node with two DNS workers follows the selection policy of a service."""
 
-from __future__ import annotations
-
 import socket
 from collections import Counter
 from contextlib import ExitStack

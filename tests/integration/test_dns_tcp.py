@@ -1,7 +1,5 @@
 """DNS over TCP with a real worker: framing, pipelining, half-close, timeouts and limits."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import random

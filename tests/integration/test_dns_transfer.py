@@ -1,7 +1,5 @@
 """Zone transfers to dig, NSD and Knot, and their TSIG access control."""
 
-from __future__ import annotations
-
 import base64
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Dynamic updates against a real node: nsupdate, access control and replay protection."""
 
-from __future__ import annotations
-
 import base64
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """A worker as a real process: startup, serving, shutdown, and the loss of its node."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

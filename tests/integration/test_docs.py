@@ -1,7 +1,5 @@
 """The manual's examples work: the security guide's commands, and every TOML block."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """An edge of a real node gives the same answers, acts as the agent of its host, and starts without the node."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """An edge with default settings requires a token whenever its cluster does."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Iterator
 from pathlib import Path

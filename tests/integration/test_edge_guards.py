@@ -1,7 +1,5 @@
 """Real edges with rotated tokens, without their clients' tokens on disk, and without keys."""
 
-from __future__ import annotations
-
 import contextlib
 import gzip
 import http.client

@@ -1,7 +1,5 @@
 """The real Envoy and gRPC at an edge, with TLS, a token and the files that ``discovery xds bootstrap`` prints."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

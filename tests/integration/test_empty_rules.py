@@ -1,7 +1,5 @@
 """Login rules and ``allow_from`` that protect nothing, on clusters made by ``init`` and ``join``."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -1,7 +1,5 @@
 """The engine harness itself: engines run containers, accept injected faults, and clean up completely."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 from collections.abc import Callable, Iterator

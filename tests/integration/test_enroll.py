@@ -1,7 +1,5 @@
 """Joining and certificate renewal, against real nodes on loopback."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import shutil

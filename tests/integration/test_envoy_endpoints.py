@@ -1,7 +1,5 @@
 """The endpoints and targets that the real Envoy and Prometheus use: shared addresses, dual stack and service types."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

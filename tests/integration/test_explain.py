@@ -1,7 +1,5 @@
 """``discovery explain`` against a real node and edge. Only the test in a network namespace uses the system resolver."""
 
-from __future__ import annotations
-
 import json
 import re
 import socket

@@ -1,7 +1,5 @@
 """How a node treats its external URL. ``tests/drills/test_external_url.py`` has a real load balancer."""
 
-from __future__ import annotations
-
 import json
 import time
 

@@ -3,8 +3,6 @@
 The instances of other sites are registered directly in mirror namespaces.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from pathlib import Path

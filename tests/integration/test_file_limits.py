@@ -3,8 +3,6 @@
 The bound on CPU time is generous, because the machine may be loaded. ``pytest -rP`` prints the time of each case.
 """
 
-from __future__ import annotations
-
 import os
 import resource
 import shlex

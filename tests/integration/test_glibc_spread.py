@@ -1,7 +1,5 @@
 """Calls by a glibc client to instances in its own subnet, where it prefers the longest common prefix."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 

@@ -1,7 +1,5 @@
 """gRPC's clients in Java, Go, Node.js and Python at an edge, with the file that ``discovery xds bootstrap`` prints."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import select

@@ -1,7 +1,5 @@
 """What the Helm chart renders, and the plain manifests that come from it. ``tests/drills/test_helm.py`` runs it."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from pathlib import Path

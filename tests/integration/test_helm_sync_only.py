@@ -1,7 +1,5 @@
 """What the Helm chart renders when the nodes run outside Kubernetes."""
 
-from __future__ import annotations
-
 import base64
 
 import pytest

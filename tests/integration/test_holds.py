@@ -1,7 +1,5 @@
 """The commands for holds, on a cluster from ``init`` and ``join`` with an edge."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """``set-address``, ``certs save`` and ``init --restore`` on a single node under the shipped systemd unit."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

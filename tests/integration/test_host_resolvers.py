@@ -1,7 +1,5 @@
 """The firewall and dnsmasq examples of docs/deploy/hosts.md, run with the real programs."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The HTTP API of a real node, called with curl and with raw sockets."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

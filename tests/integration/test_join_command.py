@@ -1,7 +1,5 @@
 """``discovery init`` and ``discovery join`` on loopback: refusals, failures and repeats."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

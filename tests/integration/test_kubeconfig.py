@@ -1,7 +1,5 @@
 """Kubeconfig forms and the Kubernetes client against a real API server. kubectl is the reference."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

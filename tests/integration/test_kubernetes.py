@@ -1,7 +1,5 @@
 """``discovery sync kubernetes`` as a process between a real kube-apiserver and a real node, observed through DNS."""
 
-from __future__ import annotations
-
 import itertools
 import signal
 import time

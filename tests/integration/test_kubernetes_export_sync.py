@@ -1,7 +1,5 @@
 """``discovery sync kubernetes --export`` between real nodes and a real kube-apiserver, with the shipped role."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import shutil

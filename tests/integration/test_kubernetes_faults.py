@@ -1,7 +1,5 @@
 """The Kubernetes client against responses that a real API server cannot be made to give."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Installations and upgrades of the Helm chart on a real kube-apiserver, where no pod runs."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 

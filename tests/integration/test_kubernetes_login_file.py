@@ -1,7 +1,5 @@
 """The Kubernetes sync with a login token, between a real API server and nodes from ``init`` and ``join``."""
 
-from __future__ import annotations
-
 import base64
 import json
 import shlex

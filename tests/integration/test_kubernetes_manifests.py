@@ -1,7 +1,5 @@
 """``deploy/kubernetes`` against a real kube-apiserver and CoreDNS. ``tests/drills`` also runs its pods."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path

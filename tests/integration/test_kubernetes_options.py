@@ -1,7 +1,5 @@
 """Usage errors of ``discovery sync kubernetes``."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """``dns.linger``: a real node keeps answering DNS for a while after SIGTERM."""
 
-from __future__ import annotations
-
 import signal
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """An edge with its default of one DNS worker loses no query while that worker is replaced."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

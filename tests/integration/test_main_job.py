@@ -1,7 +1,5 @@
 """The product's main job, on three nodes with TLS and tokens that ``discovery init`` and ``join`` have set up."""
 
-from __future__ import annotations
-
 import pytest
 
 from discovery.client import Client

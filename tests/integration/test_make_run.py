@@ -1,7 +1,5 @@
 """Run ``make run`` with the real Procfile, on other ports and data directories, and try the commands it prints."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """``discovery run --mesh`` with a real node. The drills in ``tests/drills/test_mesh*.py`` cover the rest."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Three real nodes with mutual TLS and certificates from `discovery certs`: setup, failures and renewal."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Commands that must not succeed at something else than their user meant, or report what is known to be outdated."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """The three nodes that docs/deploy/systemd.md sets up by hand require tokens."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """One real node whose processes are killed, stalled and stopped."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import os

@@ -1,7 +1,5 @@
 """The OCI hook with real runtimes: containers are in DNS while they run, and the hook never blocks their start."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

@@ -1,7 +1,5 @@
 """A node starts on data written by an older version (tests/data/before-members), and unsafe downgrades fail."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Iterator

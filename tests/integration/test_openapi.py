@@ -1,7 +1,5 @@
 """The OpenAPI document, checked against a real node by schemathesis, and the page that displays it."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A real node exports the metrics that the manual, the alerts and the dashboard use."""
 
-from __future__ import annotations
-
 import re
 import ssl
 import urllib.request

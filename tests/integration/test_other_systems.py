@@ -1,7 +1,5 @@
 """The command line on other operating systems, which are imitated by removing the names that only Linux has."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Clearing the keys of users leaves the product's own state alone, on a cluster from ``init`` and ``join``."""
 
-from __future__ import annotations
-
 import json
 
 from harness.cluster.cli import run_cli

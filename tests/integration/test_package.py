@@ -1,7 +1,5 @@
 """The Python packages: the wheels of the server and of the client are complete, and work outside the checkout."""
 
-from __future__ import annotations
-
 import contextlib
 import email
 import os

@@ -5,8 +5,6 @@ one expires, the last one is removed, new ones are added, and the node is down f
 requests of one client. Backends keep responding after their instance has left, so that late requests are recorded.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import time

@@ -1,7 +1,5 @@
 """Calls by name with requests, httpx and aiohttp, to providers that fail in each way."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """The Python client library against a real cluster of three nodes, with kills, hangs and a restore."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import signal

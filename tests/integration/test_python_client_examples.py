@@ -1,7 +1,5 @@
 """The examples in docs/examples/python, run against a real node, also under servers with several workers."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

@@ -1,7 +1,5 @@
 """Both Python clients after a fork. Each scenario runs in a new interpreter, so that the test process never forks."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

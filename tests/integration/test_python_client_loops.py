@@ -1,7 +1,5 @@
 """The Python client in web frameworks, under gevent and uWSGI, and in a busy event loop, with TLS and tokens."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """A server that forks just after its application has started the Python client, as ``gunicorn --preload`` does."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A slow request through requests, httpx or aiohttp leaves the policy of its service in force."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer

@@ -1,7 +1,5 @@
 """Sessions with settings of their own: an adapter changes only where the request to a service goes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import copy

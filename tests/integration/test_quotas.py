@@ -1,7 +1,5 @@
 """One client writes until it is refused, on a real node with the default limits. Other clients keep working."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path

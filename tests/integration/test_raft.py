@@ -1,7 +1,5 @@
 """Three members in one process, with real sockets and disks."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -1,7 +1,5 @@
 """The driver's pass: which messages precede the sync, which follow it, and that no pass overlaps a sync."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 

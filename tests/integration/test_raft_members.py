@@ -1,7 +1,5 @@
 """Adding, removing and replacing members during writes, with real sockets and disks."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Three members in separate processes that are killed without warning: no acknowledged write is lost."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """The snapshot that a member takes when it stops, and the log that it keeps when it starts again."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import socket

@@ -1,7 +1,5 @@
 """The peer transport over TLS: refusal messages, certificate rotation, and stalled handshakes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -1,7 +1,5 @@
 """The peer transport: message order, fast reconnects, and resource limits against misbehaving peers."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

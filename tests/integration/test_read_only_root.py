@@ -1,7 +1,5 @@
 """The daemon on a host where little but its data directory is writable."""
 
-from __future__ import annotations
-
 import pytest
 
 from harness.cluster.installations import Host

@@ -1,7 +1,5 @@
 """``register_many`` of both clients against a real node."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from typing import Any

@@ -1,7 +1,5 @@
 """This tree opens what every release has stored, and gives that release's answers. See ``tests/data/releases/``."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

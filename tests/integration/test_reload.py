@@ -1,7 +1,5 @@
 """SIGHUP on a real node: options change without losing a DNS query, and an invalid file changes nothing."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

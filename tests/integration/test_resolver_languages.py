@@ -4,8 +4,6 @@ Go has its own resolver (netgo), Java has one for SRV (JNDI), and Node has c-are
 C library. Each program looks up all names in one run, and prints the records, the error and the time for each.
 """
 
-from __future__ import annotations
-
 import functools
 import json
 import sys

@@ -4,8 +4,6 @@ The node listens on 127.0.0.53:53, like a container's nameserver. Short names us
 behavior of glibc and musl here is what containers get.
 """
 
-from __future__ import annotations
-
 import shutil
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """Failing checks and operator drains outlast a lease, on a real node."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import signal

@@ -1,7 +1,5 @@
 """A revocation is final (guarantee 14), on a cluster from ``init`` and ``join``."""
 
-from __future__ import annotations
-
 import json
 import secrets
 import uuid

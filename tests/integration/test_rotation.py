@@ -1,7 +1,5 @@
 """Rotations on real Raft members with real files, mostly in this process."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

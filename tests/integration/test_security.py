@@ -1,7 +1,5 @@
 """A cluster that requires tokens: getting the first token, permissions, and recovery from a lost token."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

@@ -5,8 +5,6 @@ rules for the instances that the test has registered, so caches and incremental 
 instances of other sites are registered directly in mirror namespaces.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 import socket

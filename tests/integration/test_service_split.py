@@ -1,7 +1,5 @@
 """Selection policies from the command line to DNS, HTTP and the Python client, on a real node and edge."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 

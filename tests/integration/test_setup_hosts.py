@@ -1,7 +1,5 @@
 """``discovery init`` and ``discovery join`` with their defaults, on machines in namespaces."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

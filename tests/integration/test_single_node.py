@@ -1,7 +1,5 @@
 """One real node end to end: registration, resolution, heartbeats, eviction, and starts that it refuses."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import socket

@@ -1,7 +1,5 @@
 """``discovery status`` against a real node whose certificate is about to expire."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The work of ``discovery status`` follows what it reports, not the number of services."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 from prometheus_client import parser

@@ -1,7 +1,5 @@
 """The real supervisor with fake children: restarts, shutdown and cleanup."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -1,7 +1,5 @@
 """``discovery sync etcd`` and its adapter against a real etcd, compared with the etcd plugin of CoreDNS."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import ssl

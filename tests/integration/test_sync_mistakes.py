@@ -1,7 +1,5 @@
 """A sync that is started with the wrong source or scope keeps the instances that it has mirrored."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import time

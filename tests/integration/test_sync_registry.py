@@ -1,7 +1,5 @@
 """The reconciler against a real node: scoped tokens, edges, and the expiry of settings by the leader."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """``discovery sync zookeeper`` and its adapter against a real ZooKeeper."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import ssl

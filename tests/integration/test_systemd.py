@@ -1,7 +1,5 @@
 """The units in deploy/systemd, checked with systemd's tools and run by a real systemd."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -3,8 +3,6 @@
 Each is configured by its file in docs/examples, with the test's addresses substituted.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import subprocess

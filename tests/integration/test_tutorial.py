@@ -1,7 +1,5 @@
 """The README and the tutorial, followed on empty machines in namespaces."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 from pathlib import Path

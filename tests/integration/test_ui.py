@@ -3,8 +3,6 @@
 ``pytest -s`` prints the measured times. Their limits are ten times the goals.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -1,7 +1,5 @@
 """Changes in the web UI, in a real Chromium on a secured cluster, with an operator's token and a read-only one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

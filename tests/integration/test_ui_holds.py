@@ -1,7 +1,5 @@
 """The web UI ends only the hold that it names, asks again if an effect has changed, and calls no dead node alive."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Callable

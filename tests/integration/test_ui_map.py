@@ -1,7 +1,5 @@
 """The map of calls, the callers of a service and the page of projects, in a real Chromium."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterator
 from typing import Any

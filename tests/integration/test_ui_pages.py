@@ -1,7 +1,5 @@
 """Hosts, keys, sessions, tokens, the audit trail and check results of the web UI, in a real Chromium."""
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Callable, Iterator
 from pathlib import Path

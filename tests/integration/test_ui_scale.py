@@ -1,7 +1,5 @@
 """The web UI loads only what it displays, whatever the size of the registry. ``pytest -s`` prints bytes and times."""
 
-from __future__ import annotations
-
 import time
 from contextlib import contextmanager
 from ipaddress import IPv4Address

@@ -1,7 +1,5 @@
 """Live upgrade (SIGUSR2) of a real node, without interrupting DNS."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """A live upgrade loads the new processes before the old ones stop, and reports what was lost nevertheless."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """A real node under a service manager: its sd_notify messages, and the replacement of hung processes."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """With default settings, an edge holds no keys of users, and no reader sees the query string of a check."""
 
-from __future__ import annotations
-
 import base64
 import gzip
 from concurrent.futures import ThreadPoolExecutor

@@ -3,8 +3,6 @@
 Every client runs with the unchanged output of ``discovery xds bootstrap``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

@@ -1,7 +1,5 @@
 """Nodes and edges reconcile their hosts with the registry under injected faults, and the simulator notices mutants."""
 
-from __future__ import annotations
-
 import gc
 import os
 import subprocess

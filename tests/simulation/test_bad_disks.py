@@ -1,7 +1,5 @@
 """Simulations with full disks, failed syncs, kills and power loss. The invariants hold and mutants are caught."""
 
-from __future__ import annotations
-
 import pytest
 
 from discovery.cluster.raft.core.engine import Engine

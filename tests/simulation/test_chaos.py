@@ -1,7 +1,5 @@
 """Seeded simulations of the real engine, log, snapshots, store and lease clocks. A failure prints its seed."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

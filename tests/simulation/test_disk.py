@@ -1,7 +1,5 @@
 """The simulated disk loses as much as a real one may, and no more."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """A cluster that starts below the floor, under injected faults."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """Membership changes under injected faults."""
 
-from __future__ import annotations
-
 import pytest
 
 from discovery.cluster.raft.core import engine

@@ -1,7 +1,5 @@
 """Every mutant is caught, by random faults where they suffice, and otherwise by a scripted scenario."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

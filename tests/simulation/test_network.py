@@ -1,7 +1,5 @@
 """Batching, blocking and loss in the simulated network."""
 
-from __future__ import annotations
-
 from discovery.cluster.raft.protocol.messages import Campaign
 from harness.sim.network import Network, World
 

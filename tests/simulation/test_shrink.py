@@ -1,7 +1,5 @@
 """Reducing the fault list of a failing run."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

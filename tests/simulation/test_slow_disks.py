@@ -1,7 +1,5 @@
 """Confirmation rounds during slow and hanging syncs: heartbeats do not wait, and mutants are caught."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

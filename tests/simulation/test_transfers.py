@@ -1,7 +1,5 @@
 """Planned leadership transfers carry the remaining TTLs over and never shorten an acknowledged heartbeat."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Fixtures: fake HTTP servers, and a guard for the network of the machine."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

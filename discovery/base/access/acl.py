@@ -17,8 +17,6 @@ In the names of namespaces, sites, services and keys, ``*`` is allowed only at t
 alias it is the first label, and matches one or more labels.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable
 from typing import Final, Literal

@@ -9,8 +9,6 @@ any other word        a node, or one of its components
 ====================  =====================================================================
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import Final, NamedTuple
 

@@ -5,8 +5,6 @@ Unix time of the removal in milliseconds. It lets the cluster tell the host why 
 bringing the token back.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final

@@ -5,8 +5,6 @@ tells a token that was damaged in copying from one that the cluster refuses. The
 only the messages of ``discovery join``; a node decides by the stored cluster token.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import re

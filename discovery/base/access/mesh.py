@@ -1,7 +1,5 @@
 """The names and rules of the service mesh. No I/O."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping
 from typing import Final

@@ -5,8 +5,6 @@ A rotation gives a token a new secret with the next *serial*, and keeps the old 
 own, and an edge of any release can hold it as a token of that name. All times are Unix ms, and an expiry of 0 is never.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Final, Literal

@@ -3,8 +3,6 @@
 This module imports only the standard library, because the client library uses it.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import re

@@ -1,7 +1,5 @@
 """Parse and classify the ``HOST:PORT`` addresses and URLs of the configuration. No I/O."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from typing import Final

@@ -1,7 +1,5 @@
 """Read the cluster secret, which may be text or random bytes."""
 
-from __future__ import annotations
-
 import codecs
 import os
 from pathlib import Path

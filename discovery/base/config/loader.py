@@ -5,8 +5,6 @@ variable is at most a warning, because Kubernetes injects some. :mod:`discovery.
 msgspec checks the types, and :mod:`discovery.base.config.validation` checks everything else.
 """
 
-from __future__ import annotations
-
 import contextlib
 import difflib
 import re

@@ -4,8 +4,6 @@ dnslib encodes most records. Each field is checked first, because dnslib ignores
 addresses, reads escapes as octal and leaves some relative names incomplete (``docs/decisions/035-dns-codec.md``).
 """
 
-from __future__ import annotations
-
 import base64
 import ipaddress
 import re

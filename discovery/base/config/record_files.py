@@ -5,8 +5,6 @@ This module splits a zone file into fields itself, because dnslib rejects or mis
 :func:`zone_entries` also serve to measure a file before it is parsed.
 """
 
-from __future__ import annotations
-
 import copy
 import ipaddress
 import re

@@ -5,8 +5,6 @@ DNS workers read their settings only at start-up, so a reload replaces them one 
 identity and security options cannot change while the node runs.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

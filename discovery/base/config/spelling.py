@@ -1,7 +1,5 @@
 """Convert the spellings of an option's value, from any source, to the one form that :class:`Config` holds."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial

@@ -7,8 +7,6 @@ Loading has two passes. :class:`_Reader` reads the files and enforces the limits
 parses the records. :func:`reread` replaces a file that has become invalid with its last valid content.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import ipaddress

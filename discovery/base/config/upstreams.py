@@ -5,8 +5,6 @@ whose ``nameserver`` lines are used. With ``ZONE=`` in front, either serves one 
 serves all such names, but only as the targets of local CNAMEs.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Collection, Iterable, Sequence
 from typing import Final

@@ -5,8 +5,6 @@ Each rule is a function of the entire configuration. It reports an error through
 advertised addresses.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import json
 import os

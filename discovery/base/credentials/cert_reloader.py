@@ -1,7 +1,5 @@
 """Load a certificate at start-up, and reload it on SIGHUP or when its files change."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading

@@ -4,8 +4,6 @@
 ``DISCOVERY_CERT_FILE`` and ``DISCOVERY_KEY_FILE`` name a client certificate for servers that require one.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

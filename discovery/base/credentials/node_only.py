@@ -4,8 +4,6 @@ The cluster's CA signs both, and OpenSSL cannot tell them apart. The ``ssl`` mod
 the check runs at the end of the handshake, before any data is sent or read.
 """
 
-from __future__ import annotations
-
 import functools
 import ssl
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Let OpenSSL, which loads keys only from paths, read PEM files that have byte order marks or indentation."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

@@ -1,7 +1,5 @@
 """When a node renews a certificate, and the report of the process that does it. No I/O; times are Unix times."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

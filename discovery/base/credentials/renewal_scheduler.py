@@ -1,7 +1,5 @@
 """Schedule the renewal of a node's certificates, which :mod:`discovery.security.renew` does in a child process."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import subprocess

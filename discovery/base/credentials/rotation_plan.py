@@ -6,8 +6,6 @@ phase with its files, and :func:`decide` derives the next step from the members'
 therefore cannot contradict the files (docs/decisions/038-joining.md).
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping, Sequence
 from typing import Final, Literal

@@ -7,8 +7,6 @@ separately: a node with an expired certificate still serves its data, and loads 
 (:mod:`discovery.base.credentials.cert_reloader`).
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import re

@@ -7,8 +7,6 @@ An *imported* token keeps a secret from another system, such as Consul. That has
 by its digest.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import re

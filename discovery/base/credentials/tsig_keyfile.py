@@ -3,8 +3,6 @@
 The algorithm names are from RFC 8945 section 6. Weak algorithms are not supported.
 """
 
-from __future__ import annotations
-
 import base64
 import re
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ A host can belong to an *environment*, such as ``staging``. Its containers of th
 ``staging--shop``, and DNS gives its callers that namespace when they ask for ``shop``.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Iterable

@@ -4,8 +4,6 @@ r"""The text of domain names and character strings, with the escapes ``\X`` and 
 compared as strings, and are safe to print.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """The names and addresses that have a meaning only within one site. No I/O."""
 
-from __future__ import annotations
-
 import ipaddress
 from typing import Final
 

@@ -7,8 +7,6 @@ cluster set, or uses a service whose policy has ``failover``. A mirror namespace
 The client library imports this module, so it uses only the standard library.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -5,8 +5,6 @@ a *snapshot*. Its children read only that, so a child that restarts while a file
 Children of another version read it too, so fields may only be added.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from typing import Final
 

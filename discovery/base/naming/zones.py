@@ -3,8 +3,6 @@
 Names are text in lower case, without the final dot.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 

@@ -4,8 +4,6 @@ Every node and every edge is an *agent*: a Consul node with a name, an address a
 keys under ``consul/``. See ``docs/edge.md``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final, Literal
 

@@ -5,8 +5,6 @@ and an instance ID has a restricted alphabet. A valid name is used unchanged, so
 other name becomes its valid characters plus a stable digest, and the original is stored in the record.
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import re

@@ -3,8 +3,6 @@
 All records are JSON, so ``discovery kv get consul/…`` can print them. Their field names are a stored format.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from typing import Annotated, Any, Final, Literal
 from uuid import UUID

@@ -4,8 +4,6 @@ The names are a stored format. They begin with ``consul/`` because every release
 than an operator's, and copies it to the edges.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

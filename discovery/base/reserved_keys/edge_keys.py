@@ -5,8 +5,6 @@ settings, and the state of syncs. A change to any other key reaches them as a wr
 revisions have no gaps. A state without the keys of users always has that key.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

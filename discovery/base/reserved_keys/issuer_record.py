@@ -1,7 +1,5 @@
 """The stored record of an issuer of JWTs. No I/O."""
 
-from __future__ import annotations
-
 import msgspec
 
 

@@ -8,8 +8,6 @@ Rules are stored as text, and in ``CLAIM=VALUE`` every other character is litera
 in all earlier releases, as words between spaces are.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final, NamedTuple
 

@@ -4,8 +4,6 @@ The stored value is one line of JSON with Consul's metadata, followed by the raw
 both. A value without that header, written through ``/api/v1``, has no flags and is not locked.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

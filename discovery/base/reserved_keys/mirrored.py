@@ -1,7 +1,5 @@
 """Describe a mirrored instance in Consul's terms: its node, its service ID and its checks. No I/O."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from discovery.base.model import Instance, Mirror

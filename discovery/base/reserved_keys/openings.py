@@ -1,7 +1,5 @@
 """The keys of the openings that ``discovery overlay open`` makes. Each opening is one key without a value. No I/O."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from discovery.base.model import is_name

@@ -5,8 +5,6 @@ The hosts that a backup does not know therefore hold the free blocks that follow
 a restore skips those.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Collection, Sequence
 from ipaddress import IPv4Network

@@ -8,8 +8,6 @@ Every other key belongs to the users, including those below ``consul/kv/``. ``ap
 needs a new feature level.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """The rules of prepared queries that the Consul API and the Consul DNS zone share: failover and templates. No I/O."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final

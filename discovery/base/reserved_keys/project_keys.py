@@ -1,7 +1,5 @@
 """The keys that say to which host a Compose project belongs, or that it is shared. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -5,8 +5,6 @@ are given out in order. A caller may keep an address for as long as it runs, so 
 no other is left. Each address that was ever given out has one key: that of its service, or that of its release.
 """
 
-from __future__ import annotations
-
 import contextlib
 import zlib
 from collections.abc import Callable, Container, Iterator, Mapping

@@ -17,8 +17,6 @@ An *owner* is the name that the replicas of one sync share. Its keys are below `
 Settings cannot have a lease. Instead, the leader removes the claims and settings of an owner that has no leased key.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Annotated, Final, Literal
 

@@ -1,7 +1,5 @@
 """The token that ``discovery tokens kubernetes`` gives to the sync of one Kubernetes cluster. No I/O."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import re

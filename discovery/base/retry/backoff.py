@@ -1,7 +1,5 @@
 """Exponential backoff. A caller that needs jitter multiplies the delay by a random factor of its own."""
 
-from __future__ import annotations
-
 from typing import Final
 
 RETRY_S_MIN: Final = 0.1

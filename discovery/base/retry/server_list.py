@@ -15,8 +15,6 @@ A client sends the digest of what it knows in :data:`HEADER`. A server that know
 header of its response.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import itertools

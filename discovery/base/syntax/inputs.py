@@ -5,8 +5,6 @@ whitespace, and raises :class:`InvalidValue` with the violated rule. The caller 
 This module imports only the standard library, because the client library uses it.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from collections.abc import Mapping, Sequence

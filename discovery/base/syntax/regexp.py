@@ -7,8 +7,6 @@ The library is loaded on first use, because few DNS workers ever need it. Unlike
 is safe during an upgrade: all its files are loaded together, and it imports nothing of ours.
 """
 
-from __future__ import annotations
-
 import importlib
 from functools import cache
 from types import ModuleType

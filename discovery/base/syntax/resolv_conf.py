@@ -1,7 +1,5 @@
 """Parse the resolver configuration of a host or a container. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 

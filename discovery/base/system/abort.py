@@ -1,7 +1,5 @@
 """End a node or edge process after a fatal error."""
 
-from __future__ import annotations
-
 import logging
 import os
 import threading

@@ -4,8 +4,6 @@ All functions block and raise :class:`OSError`. The supervisor and the container
 little. The client library uses it on other operating systems too. Raft has its own disk, which tests can simulate.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterable, Iterator

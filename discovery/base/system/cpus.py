@@ -1,7 +1,5 @@
 """The number of CPUs that this process may use, given its affinity mask and the CPU quotas of its cgroups."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator

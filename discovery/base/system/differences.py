@@ -3,8 +3,6 @@
 A field that is a dictionary travels as its changed entries. Every other field travels whole, so keep those small.
 """
 
-from __future__ import annotations
-
 import msgspec
 from msgspec.structs import asdict, replace
 

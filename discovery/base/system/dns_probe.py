@@ -3,8 +3,6 @@
 The query is ``id.server CH TXT`` (RFC 4892). It needs no zone, and shows if another server has taken the address.
 """
 
-from __future__ import annotations
-
 import contextlib
 import selectors
 import socket

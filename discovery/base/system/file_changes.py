@@ -4,8 +4,6 @@ Polling follows symbolic links, so it also sees a Kubernetes volume swap a link 
 system. Calls block, so an event loop makes them in a thread.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import Iterable, Mapping

@@ -1,7 +1,5 @@
 """The names of this machine, and the addresses that it sends from."""
 
-from __future__ import annotations
-
 import re
 import socket
 from ipaddress import ip_address

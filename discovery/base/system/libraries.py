@@ -1,7 +1,5 @@
 """Import libraries with less memory. Only the entry point of a process calls these functions, before its imports."""
 
-from __future__ import annotations
-
 import importlib
 import os
 import sys

@@ -1,7 +1,5 @@
 """The HTTP listener on which a helper process, such as the container tracker or a sync, serves health and metrics."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading

@@ -3,8 +3,6 @@
 sock_diag(7) visits only the listening sockets, whereas ``/proc/net/tcp`` would format every connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

@@ -5,8 +5,6 @@ the monotonic time to its own position about once a second, and the parent polls
 so nothing can block.
 """
 
-from __future__ import annotations
-
 import contextlib
 import mmap
 import os

@@ -5,8 +5,6 @@ in ``extra``: ``logger.info("peer connected", extra={"peer": "n2"})``. Nothing i
 If the destination is systemd's journal, each line starts with its priority, as in sd-daemon(3).
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import os

@@ -5,8 +5,6 @@ handlers in :mod:`logging.handlers` rename the file, which would leave the other
 supervisor therefore copies the file and truncates it in place.
 """
 
-from __future__ import annotations
-
 import fcntl
 import logging
 import os

@@ -1,7 +1,5 @@
 """Talk to the kernel through netlink(7), and read a network namespace's links and addresses that way."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

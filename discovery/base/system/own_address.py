@@ -4,8 +4,6 @@ A *selector* is ``interface:NAME`` or a network in CIDR notation. ``NAME`` alone
 interface, or if the option takes no host names. An alias such as ``eth1:1`` is no host name, so it needs no prefix.
 """
 
-from __future__ import annotations
-
 import re
 import socket
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Create a directory for a Unix socket, and remove those that killed processes have left behind."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

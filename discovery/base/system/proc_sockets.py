@@ -3,8 +3,6 @@
 sock_diag(7) is faster, but only shows the caller's own namespace. All functions raise OSError.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import struct

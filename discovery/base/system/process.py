@@ -1,7 +1,5 @@
 """Linux process facilities, using only the standard library: parent-death signals, file limits, exited children."""
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import ctypes

@@ -3,8 +3,6 @@
 The shares leave room for Raft, the log and the listening sockets, however many clients connect.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import logging

@@ -1,7 +1,5 @@
 """Keep a record on disk for the next start, without letting a slow or full disk hold up its owner."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from typing import Final

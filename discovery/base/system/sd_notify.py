@@ -4,8 +4,6 @@ Notifications are datagrams to the Unix socket in ``NOTIFY_SOCKET``; without it,
 and blocks only briefly, because a stuck service manager must not stop the daemon.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

@@ -1,7 +1,5 @@
 """Whether this host is in 100.64.0.0/10, so that the default lists of private networks should include that range."""
 
-from __future__ import annotations
-
 import functools
 import time
 from ipaddress import ip_address

@@ -6,8 +6,6 @@ one. A socket that nobody reads swallows queries, so the offer expires. A reload
 worker still reads them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from collections.abc import Sequence

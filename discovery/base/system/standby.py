@@ -4,8 +4,6 @@ The supervisor names a socket in an environment variable. The process sends one 
 failed. The supervisor responds with :data:`TAKE_OVER`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import os

@@ -1,7 +1,5 @@
 """A small JSON file that one process writes, and that others may read."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 from pathlib import Path

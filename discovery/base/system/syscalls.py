@@ -4,17 +4,13 @@ Python offers them only if the C library's headers had them at build time. Porta
 old headers. The functions here then call the running system's C library.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import functools
 import os
 import signal
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    import ctypes
+from typing import Final
+lazy import ctypes
 
 _MFD_CLOEXEC: Final = 1  # linux/memfd.h
 _M_ARENA_MAX: Final = -8  # malloc.h
@@ -69,15 +65,11 @@ def share_one_heap() -> None:
 @functools.cache
 def _libc() -> ctypes.CDLL:
     """Return the C library. Each such object defines a class, which only the rare garbage collections would free."""
-    import ctypes
-
     return ctypes.CDLL(None, use_errno=True)
 
 
 def _call(name: str, *arguments: int | bytes) -> int:
     """Call a function of the C library. Raises the subclass of :class:`OSError` that matches ``errno``."""
-    import ctypes  # imported late, because every command loads this module, and few call it
-
     function = getattr(_libc(), name, None)
     if function is None:
         raise OSError(errno.ENOSYS, f"the C library has no {name}(); use glibc 2.27 or newer")

@@ -1,7 +1,5 @@
 """Run tasks in the background, and notice their failure."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Coroutine

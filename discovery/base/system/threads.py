@@ -1,7 +1,5 @@
 """Put a time limit on blocking calls that cannot be canceled, such as the lookup of a host name."""
 
-from __future__ import annotations
-
 import queue
 import threading
 import time

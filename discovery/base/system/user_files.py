@@ -4,8 +4,6 @@ Text is UTF-8, or UTF-16 with a byte order mark. CRLF line endings make no diffe
 This module imports no server code, because the client library uses it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import os

@@ -7,8 +7,6 @@ Whether an instance can get calls does not depend on the caller's host, because 
 that host's.
 """
 
-from __future__ import annotations
-
 import math
 import zlib
 from collections import Counter

@@ -3,8 +3,6 @@
 The counts never enter the log. A host keeps them in memory and in a file, and a node has a copy of those of its edges.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from typing import Final, Literal

@@ -3,8 +3,6 @@
 Only its checks make such an instance ready. The one exception is a first registration that asks for ``ready``.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from discovery.base.model import Instance

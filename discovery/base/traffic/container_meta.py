@@ -1,7 +1,5 @@
 """What a container's host reports about it in the metadata of its instances. It is a stored format. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Final, Literal
 

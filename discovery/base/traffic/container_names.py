@@ -1,7 +1,5 @@
 """The names of the containers in one environment, from what its hosts report. No I/O."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence, Set
 from typing import Final, NamedTuple

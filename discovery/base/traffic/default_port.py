@@ -1,7 +1,5 @@
 """Choose the port for a client that asks for none. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Final
 

@@ -4,8 +4,6 @@
 interface shows that result: as it is, through :func:`is_published`, or through :func:`as_check`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final, Literal, NamedTuple
 

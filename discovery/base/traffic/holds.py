@@ -4,8 +4,6 @@ The client and the checks decide an instance's *own* status. An operator's inten
 :func:`served` derives what every interface shows. ``docs/reference/holds.md`` has the table of states and events.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

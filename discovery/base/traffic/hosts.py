@@ -4,8 +4,6 @@ Each agent reports its host's network, so every daemon gives a caller the same a
 host carry the address of its own host, because the engines translate them. The rule is in :mod:`.reach`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator
 from ipaddress import IPv4Network, collapse_addresses
 from itertools import chain

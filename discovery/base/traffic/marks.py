@@ -4,8 +4,6 @@ A mark is only an input of :mod:`discovery.base.traffic.selection`. It is not pa
 that compares a stored instance with a registration must compare its :func:`unmarked` form.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Mapping
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The keys of an instance's metadata that the core reads. They are a stored format."""
 
-from __future__ import annotations
-
 from typing import Final
 
 PROCESS_STAMP: Final = "eureka.lastDirtyTimestamp"

@@ -1,7 +1,5 @@
 """The addresses at which the hosts of a cluster serve DNS, and which of them a client can use. No I/O."""
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from typing import Any, NamedTuple

@@ -4,8 +4,6 @@ Neither piece of evidence is enough alone. A tunnel is also silent at a firewall
 not prove that there is any between the hosts with containers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

@@ -6,8 +6,6 @@ network on every host. Instance addresses refer to networks by name.
 A *subnet* is a network of one host's containers. It needs no configuration, because its name contains its range.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import zlib

@@ -4,8 +4,6 @@
 brings a stored instance up to date with the agents. See ``docs/reference/agents.md``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Protocol
 

@@ -4,8 +4,6 @@ The host of the called container decides, because only that host knows the conta
 it gives each :class:`CallerGroup` an address of its block, and uses that as the source of the group's calls.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Final, Literal
 

@@ -7,8 +7,6 @@ networks that route container addresses keep their answers.
 The Python client applies this rule too, so the module needs only the standard library.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import json
 import re

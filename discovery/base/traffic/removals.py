@@ -4,8 +4,6 @@ The field ``planned`` of a deregistration says so. Where it is missing, the phra
 stored format: clients write them, and the store reads them when it replays a log.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -4,8 +4,6 @@ A project belongs to the first host that runs it, until an operator shares it. I
 runs a service becomes its ``active_host``. Only an operator changes either.
 """
 
-from __future__ import annotations
-
 from typing import Literal
 
 import msgspec

@@ -26,8 +26,6 @@ keep those counts up to date and call :func:`decide`. Other callers use :func:`s
 The client library imports this module, so it uses only the standard library.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence, Set
 from typing import Final, Literal, NamedTuple, Protocol

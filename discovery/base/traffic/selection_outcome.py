@@ -1,7 +1,5 @@
 """The effect of a selection on single instances: their share, or the rule that left them out. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ Several instances of a service may have the same address and port, as after a re
 server, so one of them represents it and the others contribute nothing, not even their weight.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, Literal
 

@@ -1,7 +1,5 @@
 """Find the few services that a new or a removed container network concerns, without planning all again. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from ipaddress import IPv4Network
 from typing import Final

@@ -4,8 +4,6 @@ Labels can hold password hashes, and every client that may read everything can c
 not stored with the instance: its host repeats them to the nodes, which keep them in memory.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Mapping
 from typing import Final

@@ -1,7 +1,5 @@
 """The rules for IP addresses and host names, and their canonical forms."""
 
-from __future__ import annotations
-
 import re
 from ipaddress import AddressValueError, IPv6Address
 from typing import Final

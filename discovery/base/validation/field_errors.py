@@ -1,7 +1,5 @@
 """Build the errors that validators return, and check ranges and lists."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The rules for active health checks."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

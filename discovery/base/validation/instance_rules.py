@@ -1,7 +1,5 @@
 """The rules for an instance, with its tags, metadata and origin."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

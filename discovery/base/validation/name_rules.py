@@ -1,7 +1,5 @@
 """The rules for the names of namespaces, services, instances, ports, sites and localities."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The rules for TTLs, lease IDs and revisions, and the ranges of ports and weights."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from discovery.base import limits

@@ -1,7 +1,5 @@
 """The rules for the settings of a service."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Final

@@ -1,7 +1,5 @@
 """The rules for tokens."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from discovery.base import limits

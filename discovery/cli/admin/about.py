@@ -1,7 +1,5 @@
 """``discovery version``, ``help`` and ``completion``: the commands that describe this program."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import click

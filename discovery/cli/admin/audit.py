@@ -1,7 +1,5 @@
 """``discovery audit``: show who changed what, from the cluster's audit trail."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any, Final, get_args

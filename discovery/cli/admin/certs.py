@@ -4,15 +4,13 @@ All files are in one directory: ``ca.pem``, ``ca-key.pem``, ``NODE.pem`` and ``N
 file is ever overwritten: a renewal keeps the previous pair under a name that contains its serial number.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 import msgspec
@@ -24,9 +22,9 @@ from discovery.cli.common import options, output
 from discovery.cli.common.command import Group
 from discovery.cli.common.options import UserPath
 from discovery.cli.setup.commands import save_ca
-
-if TYPE_CHECKING:
-    from discovery.security.ca import Description, Pair, Subject
+lazy from discovery.base.credentials import server_tls
+lazy from discovery.security import ca
+lazy from discovery.security.ca import Description, Pair, Subject
 
 DEFAULT_DIRECTORY: Final = "discovery-certs"
 _DAY_S: Final = 24 * 3600
@@ -93,8 +91,6 @@ def init(directory: Path, name: str, days: int) -> None:
 
     Copy ca.pem to every node. Keep ca-key.pem secret.
     """
-    from discovery.security import ca
-
     with _exit_on_error():
         pair = ca.new_authority(name, days, time.time())
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -110,8 +106,6 @@ def issue(node: str, directory: Path, names: tuple[str, ...], addresses: tuple[s
 
     NODE is the node id. Peers verify only the id; host names and addresses are for HTTPS clients.
     """
-    from discovery.security.ca import Subject
-
     with _exit_on_error(f"; run `discovery certs renew {node}` to replace it, with --address if the node has moved"):
         pair = _issue(directory, Subject(node, names, addresses), days)
         files = PairFiles(directory, node)
@@ -127,8 +121,6 @@ def renew(node: str, directory: Path, names: tuple[str, ...], addresses: tuple[s
     The new certificate has the same host names and addresses as the old one. --dns-name replaces all host names, and
     --address replaces all addresses.
     """
-    from discovery.security import ca
-
     with _exit_on_error():
         files = PairFiles(directory, node)
         old_pem = _read_pem(files.cert)
@@ -148,8 +140,6 @@ def renew(node: str, directory: Path, names: tuple[str, ...], addresses: tuple[s
 @options.json_flag
 def show(files: tuple[Path, ...], as_json: bool) -> None:
     """Show the subject, issuer and validity of certificates."""
-    from discovery.security import ca
-
     descriptions: list[tuple[Path, Description]] = []
     for file in files:
         with _exit_on_error():
@@ -175,8 +165,6 @@ def verify(node: str, directory: Path, cert: Path | None, key: Path | None, ca: 
 
     Applies the same checks as the node and its peers. Exits with 1 if they would reject the files.
     """
-    from discovery.base.credentials import server_tls
-
     files = PairFiles(directory, node)
     paths = server_tls.TlsFiles(str(cert or files.cert), str(key or files.key), str(ca or directory / "ca.pem"))
     with output.failing_on(server_tls.InvalidCertificate):
@@ -203,8 +191,6 @@ def _read_pem(path: Path) -> bytes:
 
 
 def _issue(directory: Path, subject: Subject, days: int) -> Pair:
-    from discovery.security import ca
-
     files = PairFiles(directory, "ca")
     if not files.cert.exists() and not files.key.exists():
         raise InvalidInput(f"{directory} contains no CA: create one with `discovery certs init --dir {directory}`")
@@ -259,8 +245,6 @@ def _prefix_errors(file: Path) -> Iterator[None]:
 
 
 def _print_issued(files: PairFiles, pair: Pair) -> None:
-    from discovery.security import ca
-
     description = ca.describe(pair.cert)[0]
     names = ", ".join((*description.names, *description.addresses))
     click.echo(f"wrote {files.cert} and {files.key}, valid for {names} until {output.timestamp(description.expires)}")

@@ -1,7 +1,5 @@
 """``discovery members``, ``leader`` and ``settings``: inspect and change the cluster's members, leader and settings."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """``discovery dev``: run a local cluster in the foreground."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys
@@ -17,6 +15,8 @@ from discovery.base.system import user_files
 from discovery.cli.common import options, output
 from discovery.cli.common.command import Command, as_usage_error
 from discovery.cli.dev import cluster
+lazy from discovery.cli.dev import greeting, procfile
+lazy from discovery.cli.dev.console import Console
 
 EPILOG: Final = """\b
 The nodes listen on 127.0.0.1: HTTP on 8500 to 8502, DNS on 8600 to 8602, Raft on 8300 to 8302.
@@ -53,8 +53,6 @@ def dev(data_dir: Path | None, port_offset: int, procfile: Path | None, log_dir:
 
 
 def _read_procfile(file: Path) -> dict[str, list[str]]:
-    from discovery.cli.dev import procfile
-
     with as_usage_error(ValueError, prefix=f"{file}: "), as_usage_error(user_files.InvalidFile):
         return procfile.parse(user_files.read_text(file, max_bytes=limits.PROCFILE_BYTES_MAX))
 
@@ -83,9 +81,6 @@ def _run_default(data_dir: Path | None, port_offset: int, log_dir: Path | None, 
 def _run(
     commands: Mapping[str, list[str]], env: Mapping[str, str], last_line: str, log_dir: Path | None, verbose: bool
 ) -> int:
-    from discovery.cli.dev import greeting, procfile  # imported late to keep --help and completion quick
-    from discovery.cli.dev.console import Console
-
     try:
         console = Console(commands, sys.stdout, log_dir, verbose)
     except OSError as error:

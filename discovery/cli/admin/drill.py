@@ -1,7 +1,5 @@
 """``discovery drill``: the command line for the failover drills in :mod:`discovery.cli.drill`."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses
@@ -9,7 +7,7 @@ import signal
 import sys
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 
@@ -19,11 +17,15 @@ from discovery.base.text import printable
 from discovery.cli.common import options, output
 from discovery.cli.common.command import CONNECTION_SECTION, Command, as_usage_error
 from discovery.client.http import DEFAULT_SERVER
-
-if TYPE_CHECKING:
-    from discovery.cli.drill.plan import FaultPlan
-    from discovery.cli.drill.report.model import Report
-    from discovery.cli.drill.runner import DrillOptions, Selection
+lazy from discovery.cli.drill import provider
+lazy from discovery.cli.drill.cluster import ClusterError
+lazy from discovery.cli.drill.context import SHORT, Scale
+lazy from discovery.cli.drill.plan import FaultPlan, InvalidPlan, parse
+lazy from discovery.cli.drill.report.evaluation import TOLERANCE, Limits
+lazy from discovery.cli.drill.report.html import to_html
+lazy from discovery.cli.drill.report.model import Report, to_json
+lazy from discovery.cli.drill.report.text import blind_spots, risk_lines, summary
+lazy from discovery.cli.drill.runner import DrillOptions, Selection, run_drill
 
 SCENARIO_NAMES: Final = (
     "leader-kill", "leader-pause", "partition", "node-kill", "heartbeat-stop", "mass-expiry", "read-storm",
@@ -39,8 +41,6 @@ ABORT_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIG
 def _provide(context: click.Context, _: click.Parameter, port: int | None) -> None:
     if port is None or context.resilient_parsing:
         return
-    from discovery.cli.drill import provider
-
     try:
         asyncio.run(provider.serve(port))
     except OSError as error:
@@ -126,10 +126,6 @@ def drill(scenarios: Sequence[str], **flags: Any) -> None:
       container-death  Kill the container of a provider during calls
       all              Run every possible scenario; with --config, not the last three
     """  # noqa: D301 -- \b is click's marker for preformatted text
-    from discovery.cli.drill.cluster import ClusterError
-    from discovery.cli.drill.plan import InvalidPlan  # imported late to keep --help and completion quick
-    from discovery.cli.drill.report.text import summary
-
     files = [file for file in (flags["json_file"], flags["html_file"]) if file]
     if files.count(STDOUT) > 1:
         raise click.UsageError("--json and --html cannot both write to stdout: give one of them a file")
@@ -144,10 +140,6 @@ def drill(scenarios: Sequence[str], **flags: Any) -> None:
 
 
 def _build_options(scenarios: Sequence[str], flags: dict[str, Any]) -> DrillOptions:
-    from discovery.cli.drill.context import SHORT, Scale
-    from discovery.cli.drill.report.evaluation import TOLERANCE, Limits
-    from discovery.cli.drill.runner import DrillOptions
-
     load = {name: flags[name] for name in ("rounds", "mass", "readers") if flags[name]}
     scale = dataclasses.replace(SHORT if flags["short"] else Scale(), **load)
     limits = Limits(
@@ -158,15 +150,12 @@ def _build_options(scenarios: Sequence[str], flags: dict[str, Any]) -> DrillOpti
 
 
 def _load_plan(file: Path) -> FaultPlan:
-    from discovery.cli.drill.plan import InvalidPlan, parse
-
     with as_usage_error(user_files.InvalidFile), as_usage_error(InvalidPlan, prefix=f"{file}: "):
         return parse(user_files.read_text(file, max_bytes=limits.TOML_FILE_BYTES_MAX))
 
 
 def _run(drill_options: DrillOptions, yes: bool) -> Report:
     """Run the drill. Once it is confirmed, termination signals interrupt it gracefully, so that nodes are restored."""
-    from discovery.cli.drill.runner import run_drill
 
     async def main() -> Report:
         stop = asyncio.Event()
@@ -199,8 +188,6 @@ def _print_progress(line: str) -> None:
 
 def _confirm(selection: Selection, yes: bool) -> None:
     """Describe the drill, and ask for confirmation if it will disturb the cluster."""
-    from discovery.cli.drill.report.text import blind_spots, risk_lines
-
     nodes = ", ".join(f"{node.node} ({node.url})" for node in selection.target.nodes.values())
     click.echo(f"The cluster of {nodes} is healthy.", err=True)
     for result in selection.skipped:
@@ -231,9 +218,6 @@ def _confirm(selection: Selection, yes: bool) -> None:
 
 
 def _write_reports(report: Report, json_file: Path | None, html_file: Path | None) -> None:
-    from discovery.cli.drill.report.html import to_html
-    from discovery.cli.drill.report.model import to_json
-
     for file, render in ((json_file, to_json), (html_file, to_html)):
         if file == STDOUT:
             click.echo(render(report))

@@ -1,7 +1,5 @@
 """The Helm command that runs only the sync. No I/O."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Iterable, Sequence

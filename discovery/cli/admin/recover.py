@@ -3,13 +3,11 @@
 The former members are *fenced off*: once they contact the new cluster, they stop voting and accepting writes.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 
@@ -17,9 +15,10 @@ from discovery.base.config.loader import load
 from discovery.base.errors import ConfigError, CorruptData, DiskFull, RegistryError
 from discovery.cli.common import output
 from discovery.cli.common.command import Command
-
-if TYPE_CHECKING:
-    from discovery.cluster.raft.recovery import Survivor
+lazy from discovery.cli.admin.recover_live import RunningSurvivor
+lazy from discovery.client.http import Unreachable
+lazy from discovery.cluster.raft.recovery import Survivor, open_survivor
+lazy from discovery.cluster.raft.storage.data_dir import DirectoryInUse
 
 EPILOG: Final = """\b
 Stop the survivor with the highest revision, then run on its host:
@@ -68,9 +67,6 @@ def recover(
     Turns a stopped node, or with --live a running one, into a cluster of one. Every log entry on the node is kept, and
     the data directory is copied first. If the command is interrupted, run it again.
     """
-    from discovery.cluster.raft.recovery import open_survivor  # imported late to keep --help and completion quick
-    from discovery.cluster.raft.storage.data_dir import DirectoryInUse
-
     if unfence and copy_to:
         raise click.UsageError("--unfence makes no copy; omit --copy-to")
     if unfence and (live or dry_run):
@@ -104,9 +100,6 @@ def recover(
 
 
 def _recover_live(path: Path, copy: Path, dry_run: bool, yes: bool) -> None:
-    from discovery.cli.admin.recover_live import RunningSurvivor  # imported late to keep --help and completion quick
-    from discovery.client.http import Unreachable
-
     with output.failing_on(RegistryError, Unreachable):
         survivor = RunningSurvivor(path)
         view = survivor.check()

@@ -1,7 +1,5 @@
 """The command's part of ``discovery recover --live``. :mod:`discovery.daemon.node.live_recovery` is the node's."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

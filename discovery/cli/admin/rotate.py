@@ -1,7 +1,5 @@
 """``certs rotate``, ``certs distrust`` and ``secret rotate``: ask the leader for each step, and print the progress."""
 
-from __future__ import annotations
-
 import json
 import time
 from http import HTTPStatus

@@ -3,8 +3,6 @@
 A *history* is a sequence of revisions with a random id. Each bootstrap or restore starts a new one.
 """
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import io

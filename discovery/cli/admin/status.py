@@ -1,7 +1,5 @@
 """``discovery status``: query every node, and report problems with their remedies."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os
@@ -13,11 +11,12 @@ import time
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import Any, Final, cast
 from urllib.parse import urlsplit
 
 import click
 import msgspec
+lazy from prometheus_client.parser import text_string_to_metric_families  # slow to import
 
 from discovery.base import limits
 from discovery.base.access import host_tokens
@@ -36,9 +35,11 @@ from discovery.cli.setup.layout import default_layout
 from discovery.cli.setup.resolver.decision import DROP_IN as RESOLVER_DROP_IN
 from discovery.client.http import API, Client, Response, Unreachable
 from discovery.client.protocol import CONNECT_TIMEOUT_S
-
-if TYPE_CHECKING:
-    from discovery.cli.setup.firewall.check import Blocked
+lazy from discovery.base.config.loader import load
+lazy from discovery.cli.setup import containers  # it is slow to load
+lazy from discovery.cli.setup.firewall import check  # they are slow to load
+lazy from discovery.cli.setup.firewall.check import Blocked
+lazy from discovery.cli.setup.resolver import setting  # it is slow to load
 
 PATH: Final = f"{API}cluster"
 NODE_TIMEOUT_S: Final = 3.0  # per request, so that a hung node does not delay the report
@@ -147,7 +148,6 @@ def _advice_for_this_host(facts: ClusterFacts, client: Client) -> list[Finding]:
     has_engine = shutil.which("docker") or shutil.which("podman")
     if facts.cut_off_edge or not (has_engine and os.access(layout.config, os.R_OK)):
         return []
-    from discovery.cli.setup import containers  # imported late, because it is slow to load
 
     def is_registered(container: str) -> bool:
         page = options.read_optional(client, f"{API}instances", meta=f"{CONTAINER_ID}={container}", limit=1)
@@ -162,8 +162,6 @@ def _advice_about_resolver() -> list[Finding]:
     """Return what this host's resolver has lost since ``setup-resolver``."""
     if not os.path.exists(RESOLVER_DROP_IN):
         return []
-    from discovery.cli.setup.resolver import setting  # imported late, because it is slow to load
-
     return [Finding(each.kind, os.uname().nodename, each.what, each.remedy) for each in setting.advice()]
 
 
@@ -172,9 +170,6 @@ def _check_firewall(facts: ClusterFacts) -> tuple[str, list[Blocked]]:
     file = default_layout(is_root=True, environ=os.environ).config
     if os.geteuid() != 0 or not file.exists():
         return "", []
-    from discovery.base.config.loader import load
-    from discovery.cli.setup.firewall import check  # imported late, because they are slow to load
-
     try:
         config = load(file, {}, {})
     except ConfigError:  # the daemon reports it at its next start or reload
@@ -360,8 +355,6 @@ def _readiness_failures(ready: Response) -> tuple[tuple[str, str], ...]:
 
 
 def _parse_metrics(text: str) -> Samples:
-    from prometheus_client.parser import text_string_to_metric_families  # slow to import
-
     samples: dict[str, list[tuple[Mapping[str, str], float]]] = {}
     with contextlib.suppress(ValueError):  # such as the page of a proxy
         for family in text_string_to_metric_families(text):

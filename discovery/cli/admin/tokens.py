@@ -1,7 +1,5 @@
 """``discovery tokens``: manage API tokens. A token's secret is printed once, when it is created or rotated."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -1,7 +1,5 @@
 """The words that users guess for a command, and the suggestions for a mistyped one. No I/O."""
 
-from __future__ import annotations
-
 import difflib
 from collections.abc import Collection, Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """Name the callers of services. For every command but ``calls``, they are extra information that may be missing."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping

@@ -1,7 +1,5 @@
 """Base classes for commands: ``--help`` with headings, aliases, no empty arguments, and usage errors as JSON."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os
@@ -13,6 +11,8 @@ import click
 from click.shell_completion import CompletionItem
 
 from discovery.cli.common import aliases
+lazy from discovery.base.system import log
+lazy from discovery.cli.common import output  # a supervisor does not need the client library
 
 Sections = Mapping[str, Sequence[str]]
 """Help headings in display order, each with the flags or command names listed under it."""
@@ -186,12 +186,8 @@ def _split_options(args: list[str]) -> tuple[list[str], list[str]]:
 
 def _report(error: click.UsageError, as_json: bool) -> None:
     """Print a usage error as JSON or for the journal, and exit. In other cases, leave it to click."""
-    from discovery.base.system import log
-
     if not as_json and not log.is_journal(sys.stderr):
         return
-    from discovery.cli.common import output  # imported late, because a supervisor does not need the client library
-
     if as_json:
         output.fail_as_json({"error": error.format_message()}, error.exit_code)
     output.fail(error.format_message(), code=error.exit_code)

@@ -1,7 +1,5 @@
 """A client for the daemon that runs on a data directory of this host."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit

@@ -1,7 +1,5 @@
 """Parameter types and options shared by the client commands, and helpers that send their requests."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools
@@ -27,6 +25,7 @@ from discovery.client import http, profile
 from discovery.client.http import API, TIMEOUT_S, Client, InvalidServer, Response, Unreachable
 from discovery.client.login import Login
 from discovery.client.servers import to_list
+lazy from discovery.client.follower import Follower  # it loads logging
 
 _SETTINGS: Final = "discovery.settings"
 _CREDENTIALS: Final = "discovery.credentials"
@@ -289,8 +288,6 @@ def _resolve_settings(
 @contextlib.contextmanager
 def _following(path: Path) -> Iterator[None]:
     """Keep a profile that ``discovery login`` wrote current while a command runs."""
-    from discovery.client.follower import Follower  # imported late, because it loads logging
-
     follower = Follower(path)
     try:
         with follower.running():

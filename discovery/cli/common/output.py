@@ -1,7 +1,5 @@
 """Command output: tables or JSON on stdout, errors and warnings on stderr."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os
@@ -21,6 +19,7 @@ from discovery.cli.common import progress
 from discovery.client.http import Response
 from discovery.client.problem import format_problem
 from discovery.client.protocol import OUTCOME_UNKNOWN
+lazy from discovery.base.system import log
 
 TOKEN_NOTE: Final = "discovery.token_note"  # noqa: S105 -- a key, not a secret
 """Key in ``click.Context.meta`` for the reason why a configured token is not sent."""
@@ -241,8 +240,6 @@ def fail(message: str, *, code: int = 1, hint: str = "", problem: object = None)
         hint: the remedy, printed on a line of its own.
         problem: the server's error document (RFC 9457), included in JSON output only.
     """
-    from discovery.base.system import log  # imported late, so that client commands start without logging
-
     progress.stop()
     context = click.get_current_context(silent=True)
     is_unknown = OUTCOME_UNKNOWN in message  # commands pass on the client's text, often inside their own

@@ -1,13 +1,12 @@
 """Long operations: the pace of polling, and a progress line that is shown on stderr if that is a terminal."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 import threading
 import time
 from collections.abc import Iterator
 from typing import Final, Self
+lazy import shutil  # most commands show no progress, and it loads three compressors
 
 import click
 
@@ -67,8 +66,6 @@ class Progress:
             self._thread.join()
 
     def _redraw(self) -> None:
-        import shutil  # imported late, because most commands show no progress, and it loads three compressors
-
         started = time.monotonic()
         with contextlib.suppress(OSError):  # the terminal may be closed
             while True:

@@ -4,8 +4,6 @@ A service is ``SERVICE``, ``NAMESPACE/SERVICE`` or ``SERVICE.NAMESPACE``. An ins
 ``NAMESPACE/SERVICE/ID``, which is how the commands print it. Invalid arguments raise :class:`click.UsageError`.
 """
 
-from __future__ import annotations
-
 from urllib.parse import quote
 
 import click

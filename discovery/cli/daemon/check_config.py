@@ -1,7 +1,5 @@
 """``discovery check-config``: print the effective configuration, the source of each value, and all errors."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shlex
@@ -23,6 +21,9 @@ from discovery.cli.common import output
 from discovery.cli.common.command import Command
 from discovery.cli.daemon.health_target import installed_config
 from discovery.cli.daemon.serve import OPTION_SECTIONS, serve
+lazy from discovery.base.credentials import server_tls
+lazy from discovery.daemon.node.bootstrap import verify  # slow to import
+lazy from discovery.host.agent.files import agent_settings, assembly, loader
 
 EPILOG: Final = """\b
 Check the configuration before a restart:
@@ -116,8 +117,6 @@ def _data_dir_errors(config: Config) -> Iterator[str]:
                 f"use that {key} or another data_dir (got {configured!r})"
             )
     if config.restore and not identity.get("cluster"):
-        from discovery.daemon.node.bootstrap import verify  # slow to import
-
         try:
             verify(Path(config.restore))
         except ConfigError as error:
@@ -126,8 +125,6 @@ def _data_dir_errors(config: Config) -> Iterator[str]:
 
 def _check_service_files(config: Config) -> tuple[tuple[str, ...], list[str]]:
     """Return the errors and the notes for ``services_dir``."""
-    from discovery.host.agent.files import agent_settings, assembly, loader
-
     files = loader.read(Path(config.services_dir), config.datacenter)
     directory = assembly.assemble(files, (), {})
     notes = [*directory.warnings, *agent_settings.warnings(files, config)]
@@ -145,8 +142,6 @@ def _certificate_warnings(config: Config) -> Iterator[str]:
     tls, http = config.tls, config.http
     if not (tls.cert or http.cert):
         return
-    from discovery.base.credentials import server_tls  # imported late to keep --help and completion quick
-
     for files, name, load in (
         (server_tls.TlsFiles(tls.cert, tls.key, tls.ca), config.id, server_tls.load),
         (server_tls.TlsFiles(http.cert, http.key, http.client_ca), advertised_host(config), server_tls.load_https),

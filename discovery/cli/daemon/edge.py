@@ -1,7 +1,5 @@
 """``discovery edge``: run a host's agent outside the Raft cluster, with the ``serve`` options that apply to it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any, Final
 

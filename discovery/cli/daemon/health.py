@@ -1,7 +1,5 @@
 """``discovery health``: a liveness check of a node, an edge, an agent or a sync, for container health checks."""
 
-from __future__ import annotations
-
 import socket
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Find what runs here: the data directory of this host's daemon, or the ``discovery`` command of this container."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """``discovery overlay``: add, remove and run the overlay of this host, and list the hosts that have it."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 
@@ -12,6 +10,14 @@ from discovery.cli.common.command import Group
 from discovery.cli.daemon import overlay_openings
 from discovery.cli.setup import commands
 from discovery.client import http
+lazy from discovery.base.config.loader import load_with_errors
+lazy from discovery.base.system import log, process
+lazy from discovery.cli.setup import containers, engine_setting, overlay_removal, overlay_runner, runners, steps
+lazy from discovery.cli.setup import overlay as setup
+lazy from discovery.containers import lock
+lazy from discovery.containers.model import overlay_files
+lazy from discovery.containers.network.kernel import control, nftables
+lazy from discovery.containers.network.process import main
 
 # The commands import most modules late, to keep --help and completion quick.
 
@@ -54,9 +60,6 @@ def add(
 
     Before running containers lose access or names, it lists them, and asks.
     """
-    from discovery.cli.setup import containers, engine_setting, runners, steps
-    from discovery.cli.setup import overlay as setup
-
     environment = commands.chosen_environment(environment, no_environment)
     layout = commands.layout_of(config_dir, timeout_s)
     with commands.running(layout) as progress:
@@ -86,8 +89,6 @@ def remove(config_dir: Path | None, timeout_s: float) -> None:
     end. Containers keep running, and the daemon restarts to register them itself. If the daemon or its configuration
     is broken, the command still removes the tunnel, and says what is left to do.
     """
-    from discovery.cli.setup import overlay_removal
-
     layout = commands.layout_of(config_dir, timeout_s)
     with commands.running(layout) as progress:
         daemon = overlay_removal.remove(layout, timeout_s, progress)
@@ -137,13 +138,6 @@ def run(file: Path) -> None:
     sockets. The tunnel and the rules stay when it exits. It executes itself again on SIGHUP, and when the daemon starts
     with other settings for containers.
     """
-    from discovery.base.config.loader import load_with_errors
-    from discovery.base.system import log, process
-    from discovery.cli.setup import overlay_runner
-    from discovery.containers import lock
-    from discovery.containers.model import overlay_files
-    from discovery.containers.network.process import main
-
     config, _ = load_with_errors(file, {}, {})  # it names files that this process cannot read
     if not config.containers.overlay:
         message = f"{file} is invalid, or does not set containers.overlay"
@@ -167,8 +161,6 @@ def run(file: Path) -> None:
 @overlay.command()
 def down() -> None:
     """Remove the tunnel and rules until the container process next runs."""
-    from discovery.containers.network.kernel import control, nftables
-
     try:
         control.remove()
         nftables.delete_fence()

@@ -1,7 +1,5 @@
 """``discovery overlay open`` and ``close``: let a project call the containers of a private one."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
@@ -15,6 +13,12 @@ from discovery.cli.common import callers, options, output
 from discovery.cli.common.command import Command
 from discovery.client import http
 from discovery.client.service_names import Service
+lazy from discovery.base.reserved_keys import openings
+lazy from discovery.base.traffic import projects
+lazy from discovery.base.traffic.projects import EVERY
+lazy from discovery.cli.explain.obstacles import Fleet
+lazy from discovery.cli.explain.target import similar
+lazy from discovery.containers.model import compose
 
 # The commands import most modules late, to keep --help and completion quick.
 
@@ -23,10 +27,6 @@ _COMPOSE_NAME: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]*(?<!\.)")
 
 def _parse_name(ctx: click.Context, param: click.Parameter, value: str) -> str:
     """Convert a name from a Compose file to the one that the cluster uses. Only a target can name a service."""
-    from discovery.base.reserved_keys import openings
-    from discovery.base.traffic.projects import EVERY
-    from discovery.containers.model import compose
-
     is_target = param.name == "target"
     if value == EVERY:
         return value
@@ -105,8 +105,6 @@ def _needing(
     client: http.Client, rows: Sequence[callers.Row], closed: tuple[str, str], remaining: Sequence[Mapping[str, str]]
 ) -> list[callers.Row]:
     """Return the calls that only the closed opening allowed: no label, open port, network or other opening does."""
-    from discovery.base.traffic import projects
-
     rows = [row for row in rows if closed[1] in (projects.EVERY, row["caller"]["project"])]
     rows = [row for row in rows if row["connections"] > row["refused"]]
     if not rows:
@@ -139,9 +137,6 @@ def _needing(
 
 def _about_unknown_names(agents: Sequence[Mapping[str, Any]], names: Sequence[str]) -> Iterator[str]:
     """Yield a warning for each name that no private container has, whether it runs or not."""
-    from discovery.cli.explain.obstacles import Fleet
-    from discovery.cli.explain.target import similar
-
     services = [service for _, service in Fleet(agents).project_services()]
     known = {service.namespace for service in services}
     known |= {f"{service.name}.{service.namespace}" for service in services}

@@ -1,7 +1,5 @@
 """``discovery serve``: run a node. Its flags are generated from :data:`discovery.base.config.schema.OPTIONS`."""
 
-from __future__ import annotations
-
 import logging
 import os
 import sys
@@ -14,6 +12,10 @@ from discovery.base.config.schema import GROUPS, OPTIONS, Config, Option
 from discovery.base.errors import ConfigError
 from discovery.base.system import log
 from discovery.cli.common.command import Command, Sections
+lazy from discovery.base.config.loader import load_with_warnings
+lazy from discovery.base.system import standby
+lazy from discovery.supervisor import parked, start
+lazy from discovery.supervisor.config_reader import Sources
 
 logger = logging.getLogger(__name__)
 
@@ -62,8 +64,6 @@ def to_click_option(option: Option) -> click.Option:
 
 def load_at_start(file: Path | None, flags: dict[str, Any]) -> Config:
     """Load the configuration of a node or an edge, and log its warnings in its log format. Raises ConfigError."""
-    from discovery.base.config.loader import load_with_warnings
-
     config, warnings = load_with_warnings(file, os.environ, flags)
     if warnings:
         log.setup(config.log.format, config.log.level, process="supervisor")
@@ -74,10 +74,6 @@ def load_at_start(file: Path | None, flags: dict[str, Any]) -> Config:
 
 def run_daemon(command: str, file: Path | None, flags: dict[str, Any]) -> NoReturn:
     """Run ``serve`` or ``edge`` until it stops. Exit with 2 if the configuration is invalid, or is for the other."""
-    from discovery.base.system import standby
-    from discovery.supervisor import parked, start  # imported late to keep --help and completion quick
-    from discovery.supervisor.config_reader import Sources
-
     parked.empty_store()
     try:
         config = load_at_start(file, flags)

@@ -1,7 +1,5 @@
 """``discovery track``: register this host's containers while they are running."""
 
-from __future__ import annotations
-
 import hashlib
 import socket
 from collections.abc import Callable, Iterator, Sequence
@@ -22,6 +20,8 @@ from discovery.cli.common.command import CONNECTION_SECTION, Command
 from discovery.client.http import DEFAULT_SERVER
 from discovery.client.servers import to_list
 from discovery.containers.model.settings import TrackerSettings
+lazy from discovery.client.async_http import AsyncClient
+lazy from discovery.containers.tracker import main
 
 MACHINE_ID = Path("/etc/machine-id")
 
@@ -123,9 +123,6 @@ def track(
 
     Containers are deregistered as soon as they exit. With --compose or --registrator, they need no labels.
     """
-    from discovery.client.async_http import AsyncClient  # imported late, so that other commands start without aiohttp
-    from discovery.containers.tracker import main
-
     urls = tuple(_parse("--engine", engine_url, url) for text in engines for url in inputs.comma_list(text))
     log_level = _parse("--log-level", inputs.log_level, log_level)
     flags["listen"] = flags["listen"] and _parse("--listen", inputs.listen_address, flags["listen"])

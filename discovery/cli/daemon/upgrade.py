@@ -4,8 +4,6 @@ The daemon is a supervisor process and its children: the node process and the DN
 supervisor and polls its progress file.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import time

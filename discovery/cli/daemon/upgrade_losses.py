@@ -1,7 +1,5 @@
 """Find out what a host has lost during ``discovery upgrade``, with requests that every release supports."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The processes that ``discovery dev`` runs without a Procfile: three nodes on loopback and a sample service."""
 
-from __future__ import annotations
-
 import socket
 import sys
 from itertools import chain

@@ -1,7 +1,5 @@
 """The output of ``discovery dev``: what goes to the terminal, and what goes only to a log file."""
 
-from __future__ import annotations
-
 import collections
 import contextlib
 import logging

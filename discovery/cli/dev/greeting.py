@@ -3,8 +3,6 @@
 The node addresses and the sample's name are read from the command lines, so the printed commands match what is running.
 """
 
-from __future__ import annotations
-
 import math
 import shlex
 import sys

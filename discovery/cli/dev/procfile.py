@@ -9,8 +9,6 @@ Lines have the form ``name: command``, and ``#`` starts a comment. Commands run 
 expanded.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

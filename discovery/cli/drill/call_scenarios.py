@@ -1,7 +1,5 @@
 """The scenarios that make real calls: ``quorum-loss``, ``host-loss`` and ``container-death``."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

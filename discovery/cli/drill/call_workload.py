@@ -5,8 +5,6 @@ client caches no answer and repeats no call, so every stale record shows as fail
 once, as nginx does. It needs a service address to survive the victim.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

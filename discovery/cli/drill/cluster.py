@@ -1,7 +1,5 @@
 """An API client for the cluster under test: node addresses, health checks and reads of its state."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import time

@@ -1,7 +1,5 @@
 """State shared by all scenarios: the background workload, fault injection and the collected observations."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import time

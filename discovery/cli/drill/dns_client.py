@@ -1,7 +1,5 @@
 """A minimal asyncio DNS client over UDP that multiplexes queries on one socket and records exact times."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

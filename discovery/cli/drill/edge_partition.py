@@ -4,8 +4,6 @@ The drill is a local client of the edge. It never registers anything a second ti
 was brought back by the edge.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

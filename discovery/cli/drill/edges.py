@@ -1,7 +1,5 @@
 """Find the DNS servers of the cluster's edges. Many listen only on loopback, so the drill reaches only some."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from typing import Any, Final

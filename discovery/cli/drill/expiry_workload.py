@@ -3,8 +3,6 @@
 Their heartbeats are sent in one batch, so a single timestamp, taken before sending, is the last heartbeat of all.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

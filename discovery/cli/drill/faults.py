@@ -4,8 +4,6 @@ Every fault makes the other nodes lose contact with the node. Every fault except
 The injector here runs the operator's commands; that of :mod:`.local_injector` signals local processes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

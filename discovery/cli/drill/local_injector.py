@@ -7,8 +7,6 @@ identity is checked again after the pidfd is opened, so a reused pid is never si
 exited nodes. It is sent only to a runner that handles it, because it would kill any other program.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ipaddress

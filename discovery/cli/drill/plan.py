@@ -14,8 +14,6 @@
     heal = "sudo nft delete table inet drill"
 """
 
-from __future__ import annotations
-
 import shlex
 from typing import Annotated, Final
 

@@ -1,7 +1,5 @@
 """The provider that a drill calls: an HTTP server that answers every request with its identity."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sys

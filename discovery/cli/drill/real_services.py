@@ -4,8 +4,6 @@ The drill watches every node, so a node that it has frozen or cut off delays no 
 misses no short absence, and costs nothing for an instance that does not change.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

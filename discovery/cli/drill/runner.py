@@ -4,8 +4,6 @@ The drill undoes its faults even after a failed command, an unreachable cluster 
 reports what it measured.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import secrets

@@ -4,8 +4,6 @@ The nodes of ``discovery dev`` listen on loopback, so no second host can join th
 have no link to the machine's network, and disappear with their first process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

@@ -4,8 +4,6 @@ A node runs beside this process. A second network namespace is either the host o
 hook registers. Nothing is cleaned up, because the kernel ends all processes of the sandbox with this one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

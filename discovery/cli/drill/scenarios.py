@@ -1,7 +1,5 @@
 """The drill scenarios. Each one injects a different fault; the measurements are the same for all."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Mapping

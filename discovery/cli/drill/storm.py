@@ -5,8 +5,6 @@ its job from stdin, which keeps the token out of the process list. It stops when
 drill.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

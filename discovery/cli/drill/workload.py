@@ -5,8 +5,6 @@ checked from the outside afterward. Times are the client's ``time.monotonic()``.
 the next one, as a real client would.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import time

@@ -1,7 +1,5 @@
 """Report the addresses of a service at which calls cannot arrive, from the caller's host or from others. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from discovery.base.reserved_keys.agents import is_loopback

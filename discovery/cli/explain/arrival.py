@@ -3,8 +3,6 @@
 As in :mod:`.projects`, a failure is an error, and a warning stands for something that is unknown.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass

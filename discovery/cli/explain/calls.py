@@ -1,7 +1,5 @@
 """Explain who may call a service in the mesh, and why a call is refused. No I/O."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator
 from dataclasses import dataclass, replace

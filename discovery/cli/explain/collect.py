@@ -3,8 +3,6 @@
 The number of requests does not grow with the catalog.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Describe the hosts of the services in ``/api/v1/projects``, and the commands that change their roles. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

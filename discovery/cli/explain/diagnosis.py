@@ -1,7 +1,5 @@
 """Turn the facts about a name into a verdict, and findings with remedies. No I/O."""
 
-from __future__ import annotations
-
 import shlex
 from collections import Counter
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The facts that a diagnosis is based on, and the findings that it yields. No I/O."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any, Literal
 

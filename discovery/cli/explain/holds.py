@@ -1,7 +1,5 @@
 """Describe an operator's holds, and the commands that end them. No I/O."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Mapping, Sequence
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Decide whether this host's resolver reaches the cluster and gives the same answer. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Final
 

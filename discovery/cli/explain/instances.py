@@ -1,7 +1,5 @@
 """Decide which instances a name selects, and explain the status of each. No I/O."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """Explain failover between sites, and instances that a sync has mirrored. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from discovery.base.model import Instance
@@ -11,6 +9,7 @@ from discovery.base.text import brief
 from discovery.base.traffic import selection
 from discovery.cli.explain import instances
 from discovery.cli.explain.facts import Facts, Finding, Json
+lazy from discovery.api.schema.views import host_label  # loads the HTTP server, which only other sites need
 
 _STALE_REMEDY = "Run discovery sync status. The last known instances are kept for the sync's --keep-stale."
 
@@ -23,8 +22,6 @@ def qualified(instance: Json) -> Json:
     namespace, site = sites.split(instance["namespace"])
     if not site:
         return instance
-    from discovery.api.schema.views import host_label  # loads the HTTP server, which only other sites need
-
     id, addresses = instance["id"], tuple(instance["addresses"])
     spec = Instance(namespace, instance["service"], id, addresses, hostname=instance["hostname"])
     label = host_label(spec)

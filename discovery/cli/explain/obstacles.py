@@ -3,8 +3,6 @@
 :mod:`discovery.base.traffic.reach` decides which address a caller gets. This module judges its result.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 from collections.abc import Iterable, Iterator, Mapping

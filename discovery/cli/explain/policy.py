@@ -4,8 +4,6 @@ The server applies the rules (``GET …/selection``). This module reads its resp
 prepared queries, to which only the rule for suspects applies.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 

@@ -3,8 +3,6 @@
 The rule is :func:`discovery.base.traffic.projects.decide`. A call in the mesh is left to :mod:`.calls`.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator
 from dataclasses import dataclass, replace

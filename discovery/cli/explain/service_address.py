@@ -3,8 +3,6 @@
 The rules are in :mod:`discovery.base.traffic.balancing`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

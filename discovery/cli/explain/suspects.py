@@ -3,8 +3,6 @@
 Only :mod:`discovery.base.traffic.selection` says whether a mark hides its instance.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Read the list of syncs, for the commands that mark mirrored instances as stale. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Work out what a typed name refers to. No I/O."""
 
-from __future__ import annotations
-
 import contextlib
 import difflib
 import ipaddress

@@ -1,7 +1,5 @@
 """The ``--check-*`` options of ``discovery register``: health checks that the agent runs. No I/O."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """``calls``: list who calls each service, and who is refused."""
 
-from __future__ import annotations
-
 import time
 from http import HTTPStatus
 from typing import Final

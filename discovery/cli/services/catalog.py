@@ -1,7 +1,5 @@
 """``namespaces``, ``services``, ``instances``, ``resolve`` and ``events``: read-only queries of the catalog."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from collections.abc import Mapping, Sequence

@@ -4,8 +4,6 @@ The ID is chosen so that it never replaces another instance unnoticed. The serve
 agent advertises for a client on the same host, and otherwise the one that the request came from.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import socket

@@ -1,7 +1,5 @@
 """``drain``, ``undrain``, ``maintenance`` and ``weight``: start and end an operator's holds."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Iterator, Mapping, Sequence
 from http import HTTPStatus

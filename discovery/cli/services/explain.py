@@ -1,7 +1,5 @@
 """``explain``: say why a name does or does not resolve, or whether one service may call another."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import ipaddress

@@ -1,7 +1,5 @@
 """Format an explanation for a terminal. Every line is escaped, because names and outputs are users' text. No I/O."""
 
-from __future__ import annotations
-
 import textwrap
 from collections.abc import Iterable, Iterator
 from typing import Final

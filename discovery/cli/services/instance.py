@@ -3,8 +3,6 @@
 ``run`` shares :data:`registration_options` and :func:`registration_body` with ``register``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from http import HTTPStatus
 from typing import Any, Final

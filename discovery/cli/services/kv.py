@@ -1,7 +1,5 @@
 """``discovery kv``: read and write the key-value store."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """The format of ``consul kv export``: a JSON list of ``{"key", "flags", "value"}``, values in base64. No I/O."""
 
-from __future__ import annotations
-
 import base64
 import json
 import re

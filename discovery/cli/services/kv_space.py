@@ -1,7 +1,5 @@
 """The two key spaces of the ``kv`` commands. A Consul key is read and written as the native key that stores it."""
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Mapping
 from typing import Any

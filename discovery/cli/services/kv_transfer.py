@@ -1,7 +1,5 @@
 """``discovery kv export`` and ``discovery kv import``: copy native or Consul keys to and from a file."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

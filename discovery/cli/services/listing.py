@@ -3,8 +3,6 @@
 The modules of ``explain`` are imported late, because a list of healthy instances does not need them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections.abc import Callable, Mapping, Sequence
@@ -19,6 +17,7 @@ from discovery.base.validation import address_rules
 from discovery.cli.common import options, output
 from discovery.client import http
 from discovery.client.service_names import Service
+lazy from discovery.cli.explain import collect, diagnosis, instances
 
 Filter = Callable[[Mapping[str, Any]], bool]
 
@@ -112,8 +111,6 @@ def add_reasons(client: http.Client, entries: Sequence[dict[str, Any]]) -> None:
             by_service.setdefault(service, []).append(instance)
             instance["reason"] = f"see `discovery explain {output.instance_name(instance)}`"
     for service, members in list(by_service.items())[:EXPLAINED_SERVICES_MAX]:
-        from discovery.cli.explain import instances
-
         first = {instance["id"]: instance for instance in members[: instances.LISTED_MAX]}
         results = options.read_optional(client, service.path("checks"), id=",".join(first)) or {}
         recent = options.read_optional(client, http.path("events"), namespace=service.namespace, service=service.name)
@@ -134,8 +131,6 @@ def hint_if_unknown(client: http.Client, service: Service) -> None:
     """If a service does not exist, say what became of it or which names are similar, as ``explain`` does."""
     with contextlib.suppress(http.Unreachable):
         if client.get(service.path()).status == HTTPStatus.NOT_FOUND:
-            from discovery.cli.explain import collect, diagnosis
-
             if hint := environment_hint(client, service.namespace):
                 output.hint(hint)
             found = diagnosis.diagnose(collect.Collector(client.get).collect(str(service), service.namespace))

@@ -1,7 +1,5 @@
 """``discovery project``: list the Compose projects, let one span hosts, and end that."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
@@ -17,6 +15,9 @@ from discovery.cli.common.command import Group
 from discovery.cli.explain import copies
 from discovery.client import http
 from discovery.containers.model import compose
+lazy from discovery.cli.explain.target import similar
+lazy from discovery.cli.setup import preflight
+lazy from discovery.cli.setup.errors import SetupError
 
 PATH: Final = http.path("projects")
 
@@ -118,8 +119,6 @@ def _choices(namespace: str, active: Sequence[str], replicated: Sequence[str]) -
 
 
 def _hint_at_similar(name: str, names: Sequence[str]) -> None:
-    from discovery.cli.explain.target import similar
-
     others = [each for each in names if each != name]
     if guesses := environments.variants(name, others) or similar(name, others):
         output.hint(f"no host has it yet. If you meant {' or '.join(guesses)}, run `discovery project release {name}`")
@@ -159,9 +158,6 @@ def _services(listing: Mapping[str, Any], name: str) -> list[str]:
 
 
 def _confirm(lines: Sequence[str], action: str, yes: bool) -> None:
-    from discovery.cli.setup import preflight
-    from discovery.cli.setup.errors import SetupError
-
     try:
         preflight.confirm(lines, action, yes)
     except SetupError as error:

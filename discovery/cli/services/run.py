@@ -1,7 +1,5 @@
 """``discovery run``: run a command and keep it registered while it runs."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys
@@ -10,7 +8,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 
@@ -29,9 +27,8 @@ from discovery.client.registration_state import DEREGISTER_TIMEOUT_S
 from discovery.client.servers import to_list
 from discovery.client.service_names import Service
 from discovery.integrations.envoy.mesh import SidecarError
-
-if TYPE_CHECKING:
-    from discovery.integrations.envoy.mesh.sidecar import Sidecar
+lazy from discovery.integrations.envoy.mesh import plan, sidecar
+lazy from discovery.integrations.envoy.mesh.sidecar import Sidecar
 
 POLL_S: Final = 0.02  # used only while a signal is deferred
 RELOAD_AFTER_S: Final = 2.0  # --mesh-signal would end a command that has not yet installed its handler
@@ -247,7 +244,6 @@ def _create_sidecar(
     client: Client,
 ) -> Sidecar:
     """Return a sidecar whose clients share the servers and the token of ``client``. Raises SidecarError."""
-    from discovery.integrations.envoy.mesh import plan, sidecar
 
     def connect() -> Client:
         return Client(client.server_list, client.token, token_file=client.token_file)

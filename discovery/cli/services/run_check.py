@@ -4,8 +4,6 @@
 :class:`Checker` is the thread that runs them. By default a check connects to the registered address, as clients do.
 """
 
-from __future__ import annotations
-
 import socket
 import threading
 import time

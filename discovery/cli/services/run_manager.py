@@ -1,7 +1,5 @@
 """``discovery run`` under a service manager: relay the command's notifications, and check how the manager stops it."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

@@ -6,8 +6,6 @@ signal from the terminal (Ctrl-C) reaches the entire foreground process group, s
 This process adopts and reaps the child's orphans, either as PID 1 of a container or as a subreaper (prctl(2)).
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import signal

@@ -1,7 +1,5 @@
 """``discovery service``: show, change and delete the settings of a service, and split its traffic."""
 
-from __future__ import annotations
-
 import shlex
 import sys
 import time

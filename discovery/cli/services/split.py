@@ -1,7 +1,5 @@
 """The arguments and the report of ``discovery service split``. No I/O."""
 
-from __future__ import annotations
-
 import difflib
 import re
 import shlex

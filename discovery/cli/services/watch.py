@@ -1,7 +1,5 @@
 """``discovery watch``: stream changes to instances or keys."""
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Mapping, Sequence

@@ -4,8 +4,6 @@ Each step checks whether it is still needed, so a repeated command finishes an i
 daemon can start from the files as they are.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable, Collection, Mapping

@@ -1,7 +1,5 @@
 """Tell the operator what a change of the container network does to this host's running containers. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from discovery.base.text import brief

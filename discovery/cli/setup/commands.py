@@ -1,7 +1,5 @@
 """The options and the output of ``discovery init``, ``join`` and the other commands that set up a host."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shlex
@@ -9,7 +7,7 @@ import sys
 from collections.abc import Iterator, Mapping, Sequence
 from ipaddress import ip_address
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 
@@ -32,11 +30,15 @@ from discovery.cli.setup.layout import Layout, default_layout
 from discovery.cli.setup.resolver import decision as resolver_decision
 from discovery.client import profile
 from discovery.client.http import API, Client, Unreachable
-
-if TYPE_CHECKING:
-    from discovery.cli.setup.local import LocalDaemon
-    from discovery.cli.setup.overlay import OverlayOptions
-    from discovery.cli.setup.steps import Options
+lazy from discovery.base.config.addresses import external_url, is_engine_url
+lazy from discovery.base.config.spelling import engine_url
+lazy from discovery.cli.setup import address, containers, engine_setting, overlay, runners, saved_ca, steps
+lazy from discovery.cli.setup.firewall import check
+lazy from discovery.cli.setup.local import LocalDaemon
+lazy from discovery.cli.setup.overlay import OverlayOptions
+lazy from discovery.cli.setup.resolver import setting
+lazy from discovery.cli.setup.resolver import setting as resolver_setting
+lazy from discovery.cli.setup.steps import Options
 
 TOKEN_VARIABLE: Final = "DISCOVERY_JOIN_TOKEN"  # noqa: S105
 DEFAULT_ZONE: Final = "cluster.local"
@@ -110,8 +112,6 @@ def _own_address(text: str) -> own_address.Choice:
 
 
 def _external_url(text: str) -> str:
-    from discovery.base.config.addresses import external_url  # imported late to keep --help and completion quick
-
     url = external_url(text)
     if not url.startswith("https://"):
         raise ValueError("must start with https://")
@@ -281,8 +281,6 @@ def init(as_json: bool, **flags: Any) -> None:
     Creates a CA, a certificate, the configuration, an admin token and a client profile, and starts the node. Then
     prints the commands that add more hosts.
     """
-    from discovery.cli.setup import steps  # imported late to keep --help and completion quick
-
     settings = _settings(**flags)
     with running(settings.layout) as progress:
         daemon = steps.init(settings, progress)
@@ -356,8 +354,6 @@ def join(token: str | None, edge: bool, token_file: str | None, as_json: bool, *
     Verifies the cluster against the CA that TOKEN pins, writes the configuration and a client profile, and starts the
     daemon. Returns once the daemon is ready, and a node votes.
     """
-    from discovery.cli.setup import overlay, steps  # imported late to keep --help and completion quick
-
     for value in flags["containers"]:  # in `--containers TOKEN`, the option has taken the token for its value
         if token is None and _is_token(value):
             token = value
@@ -418,9 +414,6 @@ def set_address(
     or CIDR. Updates the configuration, the certificate, the membership and the client profile, and restarts the daemon.
     The old address may be gone.
     """
-    from discovery.cli.setup import address, containers, engine_setting  # imported late to keep --help quick
-    from discovery.cli.setup.resolver import setting as resolver_setting
-
     layout = layout_of(config_dir, timeout_s)
     ip = chosen.ip
     with running(layout) as progress:
@@ -466,8 +459,6 @@ def setup_engine(replace: bool, yes: bool, config_dir: Path | None) -> None:
     the host's search domains. Docker then restarts. If containers are running or would lose DNS, the command asks
     first. If Docker does not start, the previous file comes back. Running the command again is harmless.
     """
-    from discovery.cli.setup import containers, engine_setting  # imported late to keep --help and completion quick
-
     layout = layout_of(config_dir)
     with running(layout) as progress:
         preflight.require_root("the engine's setting")
@@ -501,8 +492,6 @@ def setup_resolver(
     The setting survives a reboot, and no link is reloaded. If names do not resolve afterwards, the previous settings
     come back. Running the command again is harmless.
     """
-    from discovery.cli.setup.resolver import setting  # imported late to keep --help and completion quick
-
     if undo and (replace or servers or zone):
         raise click.UsageError("--undo takes none of --replace, --name-server and --zone")
     if zone and not servers:
@@ -524,8 +513,6 @@ def setup_resolver(
 
 
 def _responding_daemon(layout: Layout) -> LocalDaemon:
-    from discovery.cli.setup import steps
-
     daemon = steps.local_daemon(layout, timeout_s=1)
     if not daemon.address():
         raise SetupError(f"{daemon.config.id} does not respond", "start it, then run this command again")
@@ -541,8 +528,6 @@ def save_ca(file: Path, config_dir: Path | None) -> None:
     With FILE and a backup, `discovery init --restore` rebuilds the cluster after the loss of all nodes. FILE gives full
     control of the cluster, so keep it safe, away from the nodes. Save it again after each rotation.
     """
-    from discovery.cli.setup import saved_ca, steps  # imported late to keep --help and completion quick
-
     layout = layout_of(config_dir)
     with running(layout):
         saved_ca.save(saved_ca.of_node(*steps.existing(layout)), file)
@@ -568,8 +553,6 @@ def _asks_for_network(flags: Mapping[str, Any]) -> bool:
 
 
 def _take_overlay_options(flags: dict[str, Any]) -> OverlayOptions:
-    from discovery.cli.setup.overlay import OverlayOptions
-
     is_implied = not _asks_for_network(flags)
     flags.pop("container_network", None)
     with as_usage_error(ValueError, option="--overlay"):
@@ -579,8 +562,6 @@ def _take_overlay_options(flags: dict[str, Any]) -> OverlayOptions:
 
 
 def _settings(config_dir: Path | None, containers: Sequence[str] = (), **flags: Any) -> Options:
-    from discovery.cli.setup import steps
-
     if flags["timeout_s"] <= 0 or flags.get("cert_lifetime_s") == 0:
         raise click.UsageError("--wait and --cert-lifetime must be longer than 0")
     overlay = _take_overlay_options(flags)
@@ -599,10 +580,6 @@ def _settings(config_dir: Path | None, containers: Sequence[str] = (), **flags: 
 
 def _engines(values: Sequence[str], layout: Layout, systemd: bool) -> Sequence[str]:
     """Return the URLs of the engines that the values of ``--containers`` name."""
-    from discovery.base.config.addresses import is_engine_url
-    from discovery.base.config.spelling import engine_url
-    from discovery.cli.setup import containers, runners
-
     with running(layout):
         urls = [value and engine_url(value) for value in values]
         if not all(map(is_engine_url, filter(None, urls))):  # the value may be a token, so it is not quoted
@@ -614,9 +591,6 @@ def _engines(values: Sequence[str], layout: Layout, systemd: bool) -> Sequence[s
 
 def _closing_texts(daemon: LocalDaemon, settings: Options) -> tuple[str, str]:
     """Return the notes about a host that was set up, and the end of the output, which has the user's next step."""
-    from discovery.cli.setup import containers, engine_setting, overlay
-    from discovery.cli.setup.resolver import setting as resolver_setting
-
     config = daemon.config
     notes = firewall_instructions(daemon)
     servers: list[str] = []
@@ -632,8 +606,6 @@ def _closing_texts(daemon: LocalDaemon, settings: Options) -> tuple[str, str]:
 
 def firewall_instructions(daemon: LocalDaemon) -> list[str]:
     """Return a paragraph of commands for each firewall of this host that lacks rules."""
-    from discovery.cli.setup.firewall import check
-
     return [blocked.instructions() for blocked in check.of_host(daemon.config, daemon.members(), daemon.agents())]
 
 
@@ -668,8 +640,6 @@ def _document(daemon: LocalDaemon, profile_file: Path) -> dict[str, object]:
 
 
 def _summary(daemon: LocalDaemon, profile_file: Path, *, is_cut_off: bool = False) -> str:
-    from discovery.cli.setup import runners
-
     config = daemon.config
     rows: list[tuple[str, object]] = [
         ("api", daemon.url if daemon.is_edge else config.http.advertise),

@@ -1,7 +1,5 @@
 """The configuration file of a node or an edge. No I/O."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

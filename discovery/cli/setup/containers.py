@@ -1,7 +1,5 @@
 """Find this host's container engines, and make the container process follow them."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Print the setting that this host's container engines still need, or apply it for ``setup-engine``."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -3,12 +3,10 @@
 The tracker's modules are imported late, because they load aiohttp.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from discovery.base.config.schema import Config
 from discovery.base.system import user_files
@@ -16,9 +14,8 @@ from discovery.cli.setup.errors import SetupError
 from discovery.containers.model import resolvers
 from discovery.containers.model.container import Container, EngineNetwork
 from discovery.containers.model.releases import Release
-
-if TYPE_CHECKING:
-    from discovery.containers.tracker.engine import Engine
+lazy from discovery.containers.tracker.engine import Engine, EngineUnavailable
+lazy from discovery.containers.tracker.resolver_watcher import own_addresses
 
 RESOLV_CONF_BYTES_MAX: Final = 64 * 1024  # the container can write that file
 STOPPED_MAX: Final = 50  # containers to inspect; an engine can have thousands, and Docker lists the newest first
@@ -80,8 +77,6 @@ def _ask[Result](
     may_start: bool = False,
     reads_variables: bool = False,
 ) -> Result:
-    from discovery.containers.tracker.engine import Engine, EngineUnavailable
-
     async def ask() -> Result:
         async with Engine(url, may_start=may_start, variables=reads_variables) as engine:
             return await question(engine)
@@ -98,8 +93,6 @@ def resolver_flaws(found: Survey, config: Config, address: str) -> list[tuple[st
 
     The tracker examines no stopped container, and the daemon's user may not read a container's ``resolv.conf``.
     """
-    from discovery.containers.tracker.resolver_watcher import own_addresses
-
     own = own_addresses(config.dns.listen, address)
     flaws: list[tuple[str, resolvers.Flaw]] = []
     flaws += [(each.name, "port") for each in found.stopped if resolvers.wants_dns_port(each, own)]

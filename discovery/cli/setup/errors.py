@@ -1,7 +1,5 @@
 """The error of a setup step."""
 
-from __future__ import annotations
-
 from typing import Final
 
 FIREWALL_HINT: Final = (

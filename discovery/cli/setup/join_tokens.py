@@ -1,7 +1,5 @@
 """Create join tokens and login tokens, and find one in the text that a user pasted."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

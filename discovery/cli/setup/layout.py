@@ -1,7 +1,5 @@
 """The files of a host that ``discovery init`` or ``discovery join`` set up, and how they are written."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shlex

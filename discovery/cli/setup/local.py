@@ -1,7 +1,5 @@
 """The daemon on this host: change its options, wait for it, and give the host's user a client profile for it."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

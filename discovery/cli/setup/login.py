@@ -1,7 +1,5 @@
 """``discovery login``: write a client profile from one token, on a host that runs no daemon."""
 
-from __future__ import annotations
-
 import os
 import shlex
 from pathlib import Path

@@ -3,8 +3,6 @@
 Docker's setting also has the key that the overlay needs, so that one restart of Docker applies both.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

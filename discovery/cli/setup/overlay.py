@@ -1,7 +1,5 @@
 """Give this host the container network, for ``init``, ``join`` and ``discovery overlay add``."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -4,8 +4,6 @@ An operator may need this command because nothing else works. It therefore gives
 configuration is invalid, the disk is full or the daemon hangs, and then says what is left to do.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import shutil

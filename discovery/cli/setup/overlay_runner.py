@@ -1,7 +1,5 @@
 """Start and stop the container process, in the same way as the daemon: as a systemd unit, or detached."""
 
-from __future__ import annotations
-
 import os
 import signal
 from pathlib import Path

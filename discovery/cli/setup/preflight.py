@@ -1,7 +1,5 @@
 """Checks of this host and its network, made before anything is written."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import hashlib

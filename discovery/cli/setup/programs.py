@@ -1,7 +1,5 @@
 """Run another program for a step of a setup."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

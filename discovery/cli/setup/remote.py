@@ -1,7 +1,5 @@
 """The requests of a host that joins or logs in. The secret is sent only to a server that the pinned CA vouches for."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import http.client

@@ -5,8 +5,6 @@ only the join token gives access to them. The files are valid after each write, 
 interrupted one.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The two ways to run the daemon: as a detached process, or as a systemd unit."""
 
-from __future__ import annotations
-
 import contextlib
 import grp
 import os

@@ -4,8 +4,6 @@ The file is PEM: the CA's certificate and its key. Lines of the form ``NAME: VAL
 settings, its secret and the certificates from earlier rotations. Programs that read PEM skip them.
 """
 
-from __future__ import annotations
-
 import base64
 import re
 from collections.abc import Sequence

@@ -5,8 +5,6 @@ there. A first run that fails is undone, but only while the cluster cannot count
 voter must keep running.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import socket

@@ -1,7 +1,5 @@
 """Change values in a TOML text, and keep its comments and layout. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, MutableMapping, MutableSequence, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The client middleware for aiohttp."""
 
-from __future__ import annotations
-
 import asyncio
 import traceback
 from contextvars import ContextVar

@@ -5,8 +5,6 @@ httpx has no public way to reach the transports of an existing client, or to tel
 client's settings.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import copy

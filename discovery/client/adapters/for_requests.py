@@ -1,7 +1,5 @@
 """The adapter for requests. The session's own ``HTTPAdapter`` sends each request, to a pool that spans a service."""
 
-from __future__ import annotations
-
 import copy
 import functools
 import ssl

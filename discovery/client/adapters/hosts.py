@@ -1,7 +1,5 @@
 """Which hosts of URLs may be services. Free of I/O."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Final

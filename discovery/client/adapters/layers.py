@@ -4,8 +4,6 @@ Such a layer may sign, cache, mock or repeat a request, so it must see the URL t
 therefore has two parts. The upper one finds the route, and the lower one, in the library's own transport, follows it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections.abc import Iterator

@@ -1,12 +1,11 @@
 """Decide whether a request goes to a service, and start its call. The blocking and asyncio adapters share this."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import time
 from collections.abc import Callable, Generator, Iterable, Sequence
 from typing import Final, Protocol, cast
+lazy import asyncio  # the blocking client does not load it
 
 from discovery.client import base, errors
 from discovery.client.adapters import hosts
@@ -169,8 +168,6 @@ def wait[T](waiting: Waiting[T]) -> T:
 
 async def wait_async[T](waiting: Waiting[T]) -> T:
     """Do the same as :func:`wait` without blocking the event loop."""
-    import asyncio  # the blocking client does not load it
-
     try:
         while True:
             next(waiting)

@@ -1,7 +1,5 @@
 """Connect the stored Consul checks to the check engine (``checks``): load them, and record results."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 An agent is a node record with a role. It is alive while its liveness key exists, which a lease keeps in the store.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Awaitable, Callable, Collection, Iterator
 from itertools import islice

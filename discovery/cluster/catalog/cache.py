@@ -4,8 +4,6 @@ Instances are cached one by one, so that a change to a large service costs one e
 token: readers check the permission for a service before they look it up. A *label* is a service's name in the registry.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterable
 from sys import getsizeof
 from typing import Final

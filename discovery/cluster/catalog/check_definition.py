@@ -6,8 +6,6 @@ validation. Nothing in the store is ever executed: the command of a script check
 from a file (:mod:`discovery.host.checks.scripts`).
 """
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any, Final

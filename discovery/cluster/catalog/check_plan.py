@@ -1,7 +1,5 @@
 """Plan the registration, results and removal of Consul checks. No I/O."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from msgspec.structs import replace

@@ -6,8 +6,6 @@ The leader measures how long a check has been critical: an election can lengthen
 As in Consul, the time starts over when a client registers the check again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -1,7 +1,5 @@
 """The rules about stored checks that several write paths share. No I/O."""
 
-from __future__ import annotations
-
 import itertools
 from typing import Final
 

@@ -6,8 +6,6 @@ Consul rejects the fields that it does not know, and so does this API: ignoring 
 service that never fails. The tables at the end list what some version of Consul or one of its clients knows.
 """
 
-from __future__ import annotations
-
 import difflib
 from collections.abc import Mapping
 from typing import Any, Final, NoReturn

@@ -5,8 +5,6 @@ merged batch has the effect of planning and applying them one by one. All have t
 trail and quotas name. If the merged batch is refused, each request sends its own and gets its own result.
 """
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect_left, insort
 from collections.abc import Awaitable

@@ -10,8 +10,6 @@ since the start of that log has that revision as its index. A *label* is a servi
 Queries for another site use the store's indexes. Here, its changes only update the cache and its :class:`MirrorIndex`.
 """
 
-from __future__ import annotations
-
 import itertools
 import weakref
 from collections import Counter

@@ -1,7 +1,5 @@
 """Derive the instances of Consul services from their registrations, nodes and checks. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Plan the registration and removal of catalog nodes and agents. No I/O."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from msgspec.structs import replace

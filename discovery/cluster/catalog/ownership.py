@@ -6,8 +6,6 @@ another. The rules here allow that, but never let a request act on another host'
 An *origin* is the address of a client's host. A client is *local* if it runs on the host of the agent that it calls.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Sequence
 from typing import Final, Literal

@@ -4,8 +4,6 @@ The bodies are *folded*: their field names are in lower case and without undersc
 with its name and never ignored, because a client that gets 200 relies on it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 from collections.abc import Mapping

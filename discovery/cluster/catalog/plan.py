@@ -4,8 +4,6 @@
 does I/O. :mod:`.writer` commits a plan of the catalog, and :func:`commit_keys` a small one of keys and leases.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Final

@@ -7,8 +7,6 @@ A *label* is a service's name in the registry; an empty label refers to a node. 
 :class:`.plan.BatchPlan` adds a *guard*, which makes the commit fail if that data has changed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from discovery.base.access import acl

@@ -8,8 +8,6 @@ node and checks of its source (:mod:`discovery.base.reserved_keys.mirrored`); :c
 A *label* is a service's name in the registry.
 """
 
-from __future__ import annotations
-
 import functools
 import heapq
 import itertools

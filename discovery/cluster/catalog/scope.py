@@ -5,8 +5,6 @@ An ID belongs to the agent that took the request. Entries that were stored with 
 on other nodes.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from msgspec.structs import replace

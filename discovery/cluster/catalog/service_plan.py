@@ -3,8 +3,6 @@
 A Consul service is an instance, plus keys for the fields that instances lack.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from itertools import count
 from typing import Final

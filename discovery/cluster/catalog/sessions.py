@@ -9,15 +9,13 @@ A *lock delay* is a key whose value is its duration in milliseconds. Waiting for
 because a lease lasts at least a second. The lease is never renewed, so its remaining time gives the delay's age.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools
 import logging
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from discovery.base import limits
 from discovery.base.command import Delete, Revoke
@@ -41,9 +39,7 @@ from discovery.cluster.lease.ids import new_lease_id
 from discovery.cluster.registry.leader_loop import scan_keys
 from discovery.cluster.registry.served import ServedRegistry
 from discovery.cluster.store import Store
-
-if TYPE_CHECKING:  # an edge uses this module too, and has no registry
-    from discovery.cluster.registry.service import Registry
+lazy from discovery.cluster.registry.service import Registry
 
 logger: Final = logging.getLogger(__name__)
 

@@ -6,8 +6,6 @@ check would be critical until its first result, so it starts with the status tha
 A *handover* is the reverse: a registration becomes a mirrored instance before its sync has seen it in the source.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from typing import Final
 

@@ -7,8 +7,6 @@ A registration skips the read barrier if its guards cover all that it read: the 
 from which the same plan would follow. An error, or a plan without changes, is returned only after a barrier.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

@@ -6,8 +6,6 @@ agent has its :class:`discovery.base.traffic.hosts.Host` as JSON in the field ``
 its record there. A worker decodes them to the types of :mod:`.records`.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

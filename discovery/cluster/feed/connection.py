@@ -10,15 +10,13 @@ After the Hello, a connection is in one of three phases:
 - *following*: each revision is sent as it is applied.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket
 import struct
 from collections import deque
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Final, Literal, cast
+from typing import Final, Literal, cast
 
 from discovery.base import limits
 from discovery.base.errors import Compacted, Unavailable
@@ -28,9 +26,7 @@ from discovery.base.naming import sites
 from discovery.cluster.feed import catalog_keys, frames
 from discovery.cluster.feed.silence import Silence
 from discovery.cluster.store import Store
-
-if TYPE_CHECKING:
-    from discovery.cluster.feed.server import FeedHub
+lazy from discovery.cluster.feed.server import FeedHub
 
 logger: Final = logging.getLogger(__name__)
 

@@ -13,8 +13,6 @@ Unknown trailing fields are ignored, so either side can be upgraded first. An ed
 :data:`LEVEL_HEADER`, and one below the floor is refused.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final

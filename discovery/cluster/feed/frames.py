@@ -38,8 +38,6 @@ During an upgrade, node and worker can differ in version. Both ignore trailing f
 format* says whether a copy is complete (:data:`FORMAT`). A node never resumes a copy of another format than its own.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import islice

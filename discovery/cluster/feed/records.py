@@ -3,8 +3,6 @@
 Each record travels as an instance of the namespace ``""`` (:mod:`.consul_keys`), which workers of every release read.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 import msgspec

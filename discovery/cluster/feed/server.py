@@ -7,8 +7,6 @@ acknowledgment. A counted worker that falls behind or freezes is killed, and the
 worker both get ``limits.VISIBLE_TIMEOUT_S``, so the write that reveals a stuck worker is reported as not yet visible.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import heapq

@@ -1,7 +1,5 @@
 """Tell a frozen DNS worker from a slow one. A worker sends its metrics every second, even if the registry is idle."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

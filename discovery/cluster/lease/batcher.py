@@ -4,8 +4,6 @@ Each heartbeat needs a message between nodes. Under load, one message serves man
 after an idle period, or from a single sequential client, is not delayed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final

@@ -14,8 +14,6 @@ No acknowledged heartbeat loses part of its TTL:
 A *leadership round* is a Raft heartbeat round in which a quorum confirms the leader, as in ReadIndex.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

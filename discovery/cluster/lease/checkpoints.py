@@ -5,8 +5,6 @@ checkpoint can only delay expiry, never cause it early: before a heartbeat for a
 full TTL is written back to the log (:meth:`Checkpointer.clear`). etcd's ``Lessor.Renew`` does the same.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Iterable, Sequence

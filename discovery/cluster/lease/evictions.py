@@ -10,8 +10,6 @@
 *Lease time* is monotonic time without process stalls.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import logging

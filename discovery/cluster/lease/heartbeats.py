@@ -10,8 +10,6 @@ So does any node whose disk has stalled, even the leader: it would not hear of a
 The result of a heartbeat is a number: the TTL in milliseconds, ``PERMANENT``, ``MISSING`` or ``CONFLICT``.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from functools import partial

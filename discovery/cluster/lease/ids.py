@@ -1,7 +1,5 @@
 """The IDs of new leases."""
 
-from __future__ import annotations
-
 import os
 import struct
 from collections.abc import Iterator

@@ -1,18 +1,14 @@
 """The interface that leases and the registry need from Raft, and their shared leadership state."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import Any, Final, Protocol
 
 from discovery.base.errors import Conflict
 from discovery.cluster.lease.lessor import LeaseClock, Lessor
 from discovery.cluster.raft.protocol.types import RaftStatus
-
-if TYPE_CHECKING:  # an edge uses this module too, and has no Raft
-    from discovery.cluster.raft.admin import Admin
+lazy from discovery.cluster.raft.admin import Admin
 
 logger: Final = logging.getLogger(__name__)
 

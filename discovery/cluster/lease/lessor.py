@@ -21,8 +21,6 @@ comes up. A second wheel, with buckets of one second, schedules the *checkpoints
 of long leases that have missed heartbeats (:mod:`discovery.cluster.lease.checkpoints`).
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

@@ -4,8 +4,6 @@ A cluster's certificates tend to expire together. Its nodes then keep their quor
 that reconnect cannot send heartbeats, so missing heartbeats say nothing about the services.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 PAUSE_S_MAX: Final = 24 * 3600.0

@@ -4,8 +4,6 @@ Instance lists show these times, and must neither load the leader nor wait for i
 leases at once, reuses the answers for ``limits.REMAINING_AGE_S_MAX``, and reports ``None`` if they are late.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

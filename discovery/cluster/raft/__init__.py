@@ -3,14 +3,11 @@
 :class:`Raft` is the entry point. See ``docs/internals/raft.md`` for the design and for the numbered hazards.
 """
 
-from __future__ import annotations
-
 import sys
 from types import ModuleType
-from typing import TYPE_CHECKING, Any
 
-if TYPE_CHECKING:
-    from discovery.cluster.raft.node import Raft, RaftConfig
+# Lazy, so that the I/O-free modules can be used without asyncio or sockets.
+lazy from discovery.cluster.raft.node import Raft, RaftConfig
 
 __all__ = ["Raft", "RaftConfig"]
 
@@ -22,12 +19,3 @@ sys.modules.setdefault("pysyncobj.encryptor", _encryptor_stub)
 
 # PySyncObj also replaces socket.inet_ntop process-wide with a Windows version that raises on every call.
 sys.modules.setdefault("pysyncobj.win_inet_pton", ModuleType("pysyncobj.win_inet_pton", "Stub: not needed on Linux."))
-
-
-def __getattr__(name: str) -> Any:
-    """Import :mod:`.node` on first use, so that the I/O-free modules can be used without asyncio or sockets."""
-    if name in __all__:
-        from discovery.cluster.raft import node
-
-        return getattr(node, name)
-    raise AttributeError(name)

@@ -6,8 +6,6 @@ has a definite result or the timeout expires. Retrying is safe because each requ
 A node that restarts at a new address makes such a request itself (:class:`AddressUpdater`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

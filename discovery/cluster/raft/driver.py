@@ -13,8 +13,6 @@ log, and others write and load snapshots. An exception in a pass or a failed syn
 ``os._exit``, because memory and disk may no longer agree.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import logging

@@ -6,8 +6,6 @@ This module applies the rules of :mod:`.protocol.bootstrap` and maintains the id
 recover`` has replaced its cluster.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable, Mapping
 from typing import Final

@@ -7,8 +7,6 @@ no engine until the cluster is bootstrapped (:mod:`.protocol.bootstrap`). Until 
 A *round* is a numbered Raft heartbeat that a majority acknowledges, which proves that the leader still leads.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ipaddress

@@ -5,8 +5,6 @@ After each *pass* (step of the engine and its sync) it follows the engine's conf
 what to announce and what to store. Only the engine decides which peers count toward a quorum.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

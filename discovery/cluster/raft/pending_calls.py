@@ -5,8 +5,6 @@ fails the calls in that case. It uses one timer for all callers, because a timer
 the write to the log.
 """
 
-from __future__ import annotations
-
 import asyncio
 from functools import cached_property
 from typing import Any, Final

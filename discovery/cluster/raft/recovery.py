@@ -5,8 +5,6 @@ stored as a snapshot with a single voter, under a new cluster id. The identity i
 disagree with it: no node starts on such a directory, and the recovery can be repeated from any point.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

@@ -1,7 +1,5 @@
 """Assembly of :class:`RaftStatus` from the engine, the membership, the driver and the disk."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

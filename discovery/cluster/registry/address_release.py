@@ -1,7 +1,5 @@
 """Take a service address away from its service. No I/O."""
 
-from __future__ import annotations
-
 import msgspec
 
 from discovery.base.command import Batch, Guards, Put

@@ -4,8 +4,6 @@ An edge reports its revision and its conditions with each heartbeat, to whicheve
 reports only when a client lists the agents.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Final, Protocol, runtime_checkable

@@ -1,7 +1,5 @@
 """Look up the locality of an agent by its name, and an agent by its address, without decoding their records."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from ipaddress import IPv4Network

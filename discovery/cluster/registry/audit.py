@@ -1,7 +1,5 @@
 """Add a record to the audit trail for something that happens outside the replicated state."""
 
-from __future__ import annotations
-
 import logging
 from typing import Final
 

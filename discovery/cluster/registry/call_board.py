@@ -3,8 +3,6 @@
 Like the edges' conditions, they are exchanged between the nodes only when a client asks.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final

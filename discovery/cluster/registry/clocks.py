@@ -4,8 +4,6 @@ The cluster's time is the median of the nodes' clocks, so the leader's clock cou
 its peers for their time. An edge compares its clock with that of its node, which says how far off it is itself.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

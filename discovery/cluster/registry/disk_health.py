@@ -3,8 +3,6 @@
 A healthy node sends nothing. A report stays valid until the node clears it or stops repeating it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

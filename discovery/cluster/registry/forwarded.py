@@ -5,8 +5,6 @@ Its client may then write again through another node. The reset does not reach a
 applies the same time limit itself.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar

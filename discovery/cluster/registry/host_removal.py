@@ -1,7 +1,5 @@
 """Revoke the tokens of a host that is removed. See :mod:`discovery.base.access.host_tokens`."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from typing import Final

@@ -1,7 +1,5 @@
 """The loop of all work that only the leader does: scan when a term starts, follow the changes, and retry."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from abc import ABC, abstractmethod

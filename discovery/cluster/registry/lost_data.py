@@ -3,8 +3,6 @@
 Nodes and edges print the same commands. The Raft addresses of the members show whether those are for Kubernetes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -4,8 +4,6 @@ Values are read at scrape time from the objects that already hold them; the hot 
 values are bounded and never chosen by a client: routes come from the route table and methods from a fixed list.
 """
 
-from __future__ import annotations
-
 import time
 from bisect import bisect_left
 from collections import Counter

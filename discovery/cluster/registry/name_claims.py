@@ -3,8 +3,6 @@
 Both claim the name with the holder's ID. Only a copy's original goes on renewing its lease meanwhile.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable
 from typing import Any, Final, Literal, NamedTuple
 

@@ -1,7 +1,5 @@
 """Decide which services are down or degraded. Metrics, ``discovery status`` and the web UI show the result. No I/O."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Set
 from typing import Final, Literal

@@ -4,8 +4,6 @@ The rules are in :mod:`discovery.base.traffic.roles`. A plan is a list of comman
 has read. Any first part of a plan leaves a safe state, and planning again continues from there.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from typing import NamedTuple
 

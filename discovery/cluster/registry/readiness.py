@@ -1,7 +1,5 @@
 """Readiness and staleness of a node, derived from the Raft status. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Name the tokens that a restore has added. The cluster cannot know whether they were revoked elsewhere."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from typing import Final

@@ -1,7 +1,5 @@
 """What the parts of a daemon may use of its registry, whether it is a node or an edge."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from typing import Protocol
 

@@ -7,8 +7,6 @@ A *history* is the ID of one sequence of revisions. ``store.history`` is empty u
 restore replaces it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -4,8 +4,6 @@ An entry records the revision that it was built at. A small one is built again o
 one catches up through :func:`changed_instances`.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections import OrderedDict
 from collections.abc import Callable, Hashable

@@ -1,7 +1,5 @@
 """Find the stored secret that a token's text matches, and report the tokens that need an operator's attention."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator, Mapping
 from typing import Final

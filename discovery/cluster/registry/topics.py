@@ -5,8 +5,6 @@ compaction floor: the last revision dropped from the change log. An index decrea
 restore starts a new history. :class:`TopicIndex` finds the subscribers that a change affects without scanning the rest.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 

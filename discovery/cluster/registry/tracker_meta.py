@@ -4,8 +4,6 @@ Callers get that address in place of the registered ones, and a service address 
 way to another service's container.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from discovery.base.access.acl import Access

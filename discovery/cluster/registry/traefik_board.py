@@ -1,7 +1,5 @@
 """A node's copy of the Traefik labels of all containers. It is never written to the log or to a disk."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Sequence

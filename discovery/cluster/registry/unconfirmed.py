@@ -4,8 +4,6 @@ Such a node may have missed a revocation. It still serves reads and heartbeats w
 write waits until the node has caught up (:meth:`.service.Registry.write`), and the token must be valid then.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Final

@@ -5,8 +5,6 @@ wakes only the waiters of the topics that it affects. Thousands of waiters on on
 event loop iterations, so that they do not delay other requests.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import heapq

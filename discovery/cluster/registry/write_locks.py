@@ -3,8 +3,6 @@
 The locks only save work. Correctness rests on the guards of each command, which also cover other nodes.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Iterable

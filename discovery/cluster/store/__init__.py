@@ -1,7 +1,5 @@
 """The replicated state machine. It turns commands into results, changes and lease effects. No I/O."""
 
-from __future__ import annotations
-
 from discovery.cluster.store.snapshot.writer import Snapshot
 from discovery.cluster.store.store import Outcome, Store, Totals
 

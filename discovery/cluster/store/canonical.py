@@ -4,8 +4,6 @@ Sizes and digests are computed from this form, so a new field changes neither fo
 may encode the record itself, because decoders ignore trailing fields that they do not know.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from msgspec.structs import asdict, astuple, replace

@@ -5,8 +5,6 @@ Changing it in ``apply`` would make nodes of different versions diverge. Unclear
 after they have left the state machine. The list is closed: give a new failure its final text in ``apply``.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

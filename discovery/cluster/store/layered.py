@@ -5,8 +5,6 @@ be read, and is outdated by the next revision of the original. Its change log is
 The changes can be added service by service, so that a reader pays only for the services that it reads.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from copy import copy
 from typing import Final

@@ -1,7 +1,5 @@
 """The state change of ``discovery recover``: the same content under a new history (a new sequence of revisions)."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from discovery.cluster.store.apply import restore

@@ -4,8 +4,6 @@ A change set holds only records. Other effects of a command that readers can see
 the TTLs of referenced leases, and each service's *braked* leases (expired, but kept to preserve ``min_healthy``).
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby

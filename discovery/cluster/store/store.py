@@ -8,8 +8,6 @@ The eviction *brake* keeps expired leases while their service would fall below `
 Failure texts are replicated state and must not change; :mod:`.failure_text` rewords them for users.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, islice

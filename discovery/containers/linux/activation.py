@@ -1,7 +1,5 @@
 """Find out whether a connection to Docker's socket would make systemd start Docker."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from typing import Final

@@ -5,8 +5,6 @@ process and becomes readable when it exits, without help from a runtime. A netwo
 and inode of its file.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """List the addresses of a network namespace through rtnetlink(7), without running another program."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -8,8 +8,6 @@ An engine's pids name other processes here, or none, if it or the tracker runs i
 own. They are trusted only on positive evidence, because a socket can be a relay to any engine.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import fcntl

@@ -7,8 +7,6 @@ first network by name. Swarm's ingress network is used only if it is named.
 If no network is named, the addresses on the container's other networks follow, and each address names its subnet.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import ipaddress
 

@@ -3,8 +3,6 @@
 docs/reference/containers.md lists them. A label never names the host to probe, because it can come from the image.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple

@@ -1,7 +1,5 @@
 """Read the labels that Compose and ``docker stack deploy`` put on their containers. No I/O."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Iterable, Mapping

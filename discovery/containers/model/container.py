@@ -4,8 +4,6 @@ Docker and Podman implement the same API but omit different fields (``Health``, 
 controls the response. A field that is missing or has the wrong type is therefore treated as empty.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import re

@@ -5,8 +5,6 @@ among: the ``discovery.hostname`` label, the host name that the container was st
 ``meta`` records the container, host and engine, so that a restarted tracker can find its registrations.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Mapping
 from typing import cast

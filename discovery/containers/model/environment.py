@@ -4,8 +4,6 @@ An environment holds secrets, and other programs use the ``SERVICE_`` prefix too
 therefore kept only if the tracker can use it and it does not look like a secret.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The names of a host's containers, and who asks for them. The daemon saves them for its next start. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 

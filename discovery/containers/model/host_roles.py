@@ -1,7 +1,5 @@
 """Apply the cluster's roles (:mod:`discovery.base.traffic.roles`) to the containers of one host. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 
 import msgspec

@@ -6,8 +6,6 @@ Values are validated with :mod:`discovery.base.validation`, so the registry acce
 label with the ``discovery.`` prefix is an error, like an unknown field in the API.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace

@@ -3,8 +3,6 @@
 The two may be of different releases, so fields must keep their names, and :data:`RECORDS` its order.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -4,8 +4,6 @@ The daemon owns :class:`Services`, and the container process owns :class:`Member
 keep their names and their order.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

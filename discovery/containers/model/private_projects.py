@@ -1,7 +1,5 @@
 """Describe the containers of private Compose projects: their names, and whose queries are theirs. No I/O."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Final

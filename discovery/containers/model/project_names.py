@@ -4,8 +4,6 @@ An engine resolves such a *project name* only while its container runs. Otherwis
 of the same name must not answer. Running containers count too, because a query can arrive before the news of an exit.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from typing import Final

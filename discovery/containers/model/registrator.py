@@ -5,8 +5,6 @@ service, ``SERVICE_<port>_X`` overrides ``SERVICE_X``, and a label overrides the
 name a variable but never quote its value.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import re
 import string

@@ -3,8 +3,6 @@
 Code that prints a setting or sends a request that not every version has asks :meth:`Release.supports`.
 """
 
-from __future__ import annotations
-
 import enum
 import re
 from typing import Final, Literal, NamedTuple

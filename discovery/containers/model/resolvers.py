@@ -4,8 +4,6 @@ The full evidence is the container's own ``resolv.conf``, because an engine's se
 Only root can read that file, so the tracker goes by the container's options.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Set
 from typing import Final, Literal

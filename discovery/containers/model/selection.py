@@ -6,11 +6,9 @@ labels then override the derived settings. A container of a private project alwa
 because the project's bare names lead there.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
@@ -23,10 +21,8 @@ from discovery.containers.model import compose, registrator
 from discovery.containers.model.container import Container
 from discovery.containers.model.labels import PREFIX, PUBLISHED, SERVICE, InvalidLabels, ServiceSpec
 from discovery.containers.model.services import Declared, has_discovery_labels, names_a_service, parse_services
-
-if TYPE_CHECKING:
-    from discovery.base.config.schema import Containers
-    from discovery.containers.model.settings import TrackerSettings
+lazy from discovery.base.config.schema import Containers
+lazy from discovery.containers.model.settings import TrackerSettings
 
 ENABLE: Final = f"{PREFIX}enable"
 

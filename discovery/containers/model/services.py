@@ -9,8 +9,6 @@ If any ``discovery.`` label is invalid, none of the container's services is regi
 is worse than none. The container keeps running and the error is reported.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """The container tracker's settings, from the options of ``discovery track`` or from a daemon. No I/O."""
 
-from __future__ import annotations
-
 import msgspec
 
 

@@ -7,8 +7,6 @@ changes only when it reaches its threshold of consecutive successes or failures.
 instance suspect (:mod:`.ports`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 from collections.abc import Iterator, Sequence

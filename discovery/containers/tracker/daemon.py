@@ -1,7 +1,5 @@
 """The container process's side of the link to its daemon."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -7,8 +7,6 @@ Every request must leave the engine and its containers as they were. Not every G
 mounts the container's volumes, and before Docker 24 each request can double its mount table (moby issue 38995).
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import os

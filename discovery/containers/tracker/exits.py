@@ -4,8 +4,6 @@ A container *drains* from its stop signal until it exits. An exit is *planned* i
 any other exit counts as a crash.
 """
 
-from __future__ import annotations
-
 import asyncio
 import collections.abc
 import contextlib

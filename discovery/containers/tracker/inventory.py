@@ -5,8 +5,6 @@ Periodic resyncs list and inspect the containers, in case an event was lost. Whi
 keeps its last known state.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import logging

@@ -4,8 +4,6 @@ On shutdown the tracker renews its leases and deregisters nothing. The next trac
 none starts, the leases expire. An exception in any task terminates the process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """Follow the project names of one engine. They also come from stopped and unlabeled containers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from typing import Final

@@ -8,8 +8,6 @@ A registration is *outdated* if it has an address or a port that its container n
 it by now, so the lease must not be renewed: a heartbeat tells a cut-off agent to serve the registration and restore it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Final, Literal, Protocol
 

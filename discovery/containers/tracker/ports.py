@@ -8,8 +8,6 @@ Listing a container's listeners takes milliseconds. That is done only if its num
 changed, as it does with each call to a stalled port, or if connections waited in the previous round.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

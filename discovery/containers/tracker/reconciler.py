@@ -8,8 +8,6 @@ An agent that cannot reach the registry learns from the attempts. It shows each 
 callers on its host, and a heartbeat puts an instance back.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """Combine the tracker's concurrent registrations into bulk requests."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """Find the containers of one engine whose options or networks keep them from resolving names through the daemon."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Collection, Iterable, Iterator, Sequence
 

@@ -1,7 +1,5 @@
 """Background tasks for the tracker. An exception in such a task is an internal error and terminates the tracker."""
 
-from __future__ import annotations
-
 import asyncio
 
 from discovery.base.system.tasks import BackgroundTasks

@@ -7,8 +7,6 @@ Each event is logged with its fields and counted for ``/metrics``. The last few 
 tracker's listener.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections import deque

@@ -1,7 +1,5 @@
 """Repeat the Traefik labels of a host's registered containers to the nodes (:mod:`discovery.base.traffic.traefik`)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -5,8 +5,6 @@ container) is dead even if the engine reports it as running. Pidfds report exits
 They are used only once the engine's pids are known to be valid here (:mod:`discovery.containers.linux.pidfd`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -3,8 +3,6 @@
 These use connections of their own, so that a slow feed or a busy forwarder cannot delay a renewal.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

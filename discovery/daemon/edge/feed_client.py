@@ -9,8 +9,6 @@ operator named it, because a newly bootstrapped cluster would empty DNS. A linea
 that history, so that a node which missed the restore cannot bring back the previous state.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """Send the definitions, corrections and check results of an edge's host to a node."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Awaitable, Callable
 from typing import Final

@@ -9,8 +9,6 @@ to disk, so that the edge can start during an outage.
 ``store.history`` identifies the cluster's sequence of revisions. It is empty until the edge has a state.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import logging
@@ -19,7 +17,7 @@ import time
 from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 
@@ -51,9 +49,8 @@ from discovery.host.agent.loop import AgentLoop
 from discovery.host.agent.port_watch import PortWatch
 from discovery.host.agent.service import LocalServices
 from discovery.supervisor.launch import NodeSettings
-
-if TYPE_CHECKING:
-    from discovery.integrations.envoy.xds.server import Server as XdsServer
+lazy from discovery.integrations.envoy import edge as xds
+lazy from discovery.integrations.envoy.xds.server import Server as XdsServer
 
 logger: Final = logging.getLogger("discovery.edge")
 
@@ -139,8 +136,6 @@ class Edge:
         replica.conditions += [part.conditions for part in parts]
 
     def _xds_server(self, config: Config) -> XdsServer:
-        from discovery.integrations.envoy import edge as xds  # only at start-up, and only if xDS is enabled
-
         return xds.create(self._replica, config, self._frontend.local_token, self._own.agent.position)
 
     def _describe(self) -> AgentInfo | None:

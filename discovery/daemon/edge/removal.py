@@ -1,7 +1,5 @@
 """An edge's memory of its removal, so that it serves nothing after a restart, even if no node is reachable."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from pathlib import Path

@@ -7,8 +7,6 @@ A *history* is the cluster's sequence of revisions, which a bootstrap or restore
 and is empty until the edge has a state.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import deque

@@ -4,8 +4,6 @@ The state that any release has saved is loaded. An older release has dropped the
 state is *partial*: the edge serves it only until a node has sent a complete one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

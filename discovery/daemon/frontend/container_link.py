@@ -1,7 +1,5 @@
 """The daemon's side of the link to its container process: its names, conditions and doubts, and its silence."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

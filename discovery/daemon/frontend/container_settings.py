@@ -1,7 +1,5 @@
 """Derive the settings of a daemon's container process from those of the daemon."""
 
-from __future__ import annotations
-
 from urllib.parse import urlsplit
 
 from discovery.base.config.addresses import is_loopback, listen_address

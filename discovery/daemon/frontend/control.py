@@ -4,8 +4,6 @@ See :mod:`discovery.supervisor.control` for the messages. Sending blocks briefly
 ``fatal`` message must be sent before the process exits.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -1,7 +1,5 @@
 """The external URLs that a node has had. An earlier one keeps working, and its load balancer still hides addresses."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 from typing import Final

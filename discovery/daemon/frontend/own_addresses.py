@@ -4,8 +4,6 @@ An address that the host never had is not lost: it may be that of a NAT gateway,
 in the data directory therefore lists those that it has had.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

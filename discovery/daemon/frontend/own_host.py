@@ -1,7 +1,5 @@
 """Describe this daemon's host to the cluster and to its DNS workers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from ipaddress import ip_address

@@ -1,7 +1,5 @@
 """Follow the network of this daemon's host, on which the addresses that its callers get depend."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ipaddress

@@ -1,7 +1,5 @@
 """The client-facing part of nodes and edges: the HTTP API, xDS and the feed to the DNS workers."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket
@@ -9,7 +7,7 @@ from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 from ssl import SSLContext
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from urllib.parse import urlsplit
 
 import msgspec
@@ -46,9 +44,7 @@ from discovery.dns.zone import static_file
 from discovery.dns.zone.settings import DnsSettings
 from discovery.host.agent.service import LocalServices
 from discovery.supervisor.launch import NodeSettings
-
-if TYPE_CHECKING:
-    from discovery.integrations.envoy.xds.server import Server as XdsServer
+lazy from discovery.integrations.envoy.xds.server import Server as XdsServer
 
 logger: Final = logging.getLogger(__name__)
 

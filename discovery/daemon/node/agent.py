@@ -1,7 +1,5 @@
 """A node as an agent: the transport that :mod:`discovery.host.agent.loop` uses to reach the node's own registry."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from discovery.base.errors import Conflict, NotApplied

@@ -4,8 +4,6 @@ A *history* is the id of the revision sequence that a bootstrap, a restore or a 
 only the files of the current one, so a new or wrongly restored cluster does not rotate the good backups away.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime

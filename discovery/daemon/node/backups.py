@@ -4,8 +4,6 @@ The schedule follows from the file names (:mod:`.backup_files`), so it survives 
 access happen in a thread.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import copy

@@ -13,8 +13,6 @@ starts only once a running member is given a backup, or the order to start empty
 The leader waits for a member that does not answer, unless the peer handshakes showed that no member has a backup.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """A node's certificates: their renewal and rotation, and the pause of lease expiry while clients reject them."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

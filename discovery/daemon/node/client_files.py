@@ -3,8 +3,6 @@
 This applies only to a host that ``init`` or ``join`` set up. Elsewhere the files are the operator's.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
@@ -12,7 +10,7 @@ import os
 import time
 from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
@@ -23,9 +21,7 @@ from discovery.base.credentials import client_tls
 from discovery.base.reserved_keys.agents import AgentInfo
 from discovery.base.retry import server_list
 from discovery.client import known_cluster
-
-if TYPE_CHECKING:
-    from discovery.cluster.raft.protocol.types import RaftStatus
+lazy from discovery.cluster.raft.protocol.types import RaftStatus
 
 logger: Final = logging.getLogger(__name__)
 

@@ -1,7 +1,5 @@
 """The parts of an upgrade's preflight check that ask the running node or edge about its cluster."""
 
-from __future__ import annotations
-
 import logging
 import os
 import ssl

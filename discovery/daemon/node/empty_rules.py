@@ -4,8 +4,6 @@ The API refuses such rules. They can still come from an earlier release or a bac
 can register after ``allow_from`` was set.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator, Sequence
 from typing import Final

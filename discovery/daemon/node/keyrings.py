@@ -4,8 +4,6 @@ A phase first stores its result in a *journal*, and then replaces the files in a
 each one. A node that crashed in between replaces the rest when it starts.
 """
 
-from __future__ import annotations
-
 import abc
 import contextlib
 import os

@@ -5,8 +5,6 @@ names the cluster to replace, so it has no effect once that is done. It stays wh
 the next start finishes an interrupted recovery. In a pod, nobody could run a command beside a node that fails to start.
 """
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 from typing import Final

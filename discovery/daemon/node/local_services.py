@@ -1,7 +1,5 @@
 """Send the definitions, corrections and check results of a node's host to its own registry."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from discovery.api import auth

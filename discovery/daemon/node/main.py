@@ -6,8 +6,6 @@ restart cannot fix, it reports the reason to the supervisor and exits with 2 (co
 a background task dies, it exits immediately with 1, because a restart is safer than running without that task.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc
@@ -18,7 +16,7 @@ import socket
 import time
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from typing import Any, Final, NoReturn
 from urllib.parse import urlsplit
 
 import msgspec
@@ -68,9 +66,8 @@ from discovery.host.liveness.host_monitor import HostMonitor
 from discovery.integrations.dns_primary.node_updates import UpdateHandler
 from discovery.integrations.syncs.reaper import SyncReaper
 from discovery.supervisor.launch import NodeSettings
-
-if TYPE_CHECKING:
-    from discovery.integrations.envoy.xds.server import Server as XdsServer
+lazy from discovery.integrations.envoy.xds import server
+lazy from discovery.integrations.envoy.xds.server import Server as XdsServer
 
 logger: Final = logging.getLogger("discovery.node")
 
@@ -270,8 +267,6 @@ class Node:
 
     def _xds_server(self) -> XdsServer:
         # imported at start-up, and only if xDS is enabled, because HTTP/2 costs memory
-        from discovery.integrations.envoy.xds import server
-
         config = self._settings.config
         authorizer = auth.make_authorizer(self._registry, config.http.anonymous, self._frontend.local_token)
         return server.Server(self._registry, config.zone, authorizer, position=self._own.agent.position)

@@ -4,8 +4,6 @@ The leader does this before it confirms a removal. It also looks for the agents 
 members or the history change. That covers a leader that died halfway, a recovery and a restore.
 """
 
-from __future__ import annotations
-
 import contextlib
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Give the projects from before an upgrade their records, and free the name of a project that its host has left."""
 
-from __future__ import annotations
-
 import math
 import time
 from typing import Final

@@ -4,8 +4,6 @@ Only the leader acts. It scans all instances when it takes office and when an ag
 instances that are written. The latter covers registrations that a lagging node completed with an outdated locality.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterable, Iterator

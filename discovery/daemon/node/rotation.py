@@ -7,8 +7,6 @@ A removed node can connect in any member's name until the old credential is drop
 between two keys that each side obtains by connecting to the other's address.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -5,13 +5,11 @@ leaves DNS like any other instance, and all nodes return the same list. A failur
 simply retried.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
 import secrets
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from urllib.parse import urlsplit
 
 from discovery.base.command import Deregister, Register, Written
@@ -20,9 +18,7 @@ from discovery.base.errors import RegistryError
 from discovery.base.model import OWN_SERVICE, Instance, Port
 from discovery.base.traffic import placement
 from discovery.cluster.registry.agent_directory import AgentDirectory
-
-if TYPE_CHECKING:  # an edge uses this module too, and has no registry
-    from discovery.cluster.registry.service import Registry
+lazy from discovery.cluster.registry.service import Registry
 
 logger: Final = logging.getLogger(__name__)
 

@@ -4,8 +4,6 @@
 rather than assumed, because edges, and the nodes that are not upgraded yet, act on the stored values.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import Final
 

@@ -7,8 +7,6 @@ host's DNS, and saves the record before the client gets its response. :mod:`.cor
 ``sent_s`` is always when the request began, because a slow one must not replace a later one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterable

@@ -7,8 +7,6 @@ required because a list of sockets can be incomplete, and a firewall rule can fo
 Times are seconds of a monotonic clock.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Container, Iterable, Mapping, Set
 from typing import Final

@@ -7,8 +7,6 @@ callers see that at once, and the agent delivers it after the cut.
 Every API turns its requests into these commands, so one set of rules covers them all.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Send the corrections that are due for the rows of a host, and give the rows their outcomes."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Say what follows from a row (:mod:`.row`): what the host's callers see, and what is due to the registry. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Remember the changes that a host has given up delivering, so that ``discovery status`` can report them. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 

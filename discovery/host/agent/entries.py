@@ -5,8 +5,6 @@ or a *native* instance, which is one of ``/api/v1``. An agent keeps its entries 
 a *correction* if the registry has lost an entry, or has kept one wrongly. The field names are a stored format.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Literal, NamedTuple
 

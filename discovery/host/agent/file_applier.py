@@ -5,8 +5,6 @@ that would fail. :class:`FileApplier` instead compares the files with the store 
 after the outage registers ``db`` and deregisters ``web``. Until then, the host's callers see what the files say.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterator

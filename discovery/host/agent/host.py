@@ -3,8 +3,6 @@
 This is where the agent notices that it is cut off, or that its process was paused.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

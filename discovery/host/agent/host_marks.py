@@ -3,8 +3,6 @@
 The host's own findings count before the registry has them. A stale store's marks of other hosts no longer do.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Mapping
 from typing import NamedTuple
 

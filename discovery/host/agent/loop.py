@@ -4,8 +4,6 @@ An agent does not deregister when it stops, so that a restart leaves its service
 restart, and registering the same description again writes nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

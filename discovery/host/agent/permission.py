@@ -1,7 +1,5 @@
 """The *proof* that the client of an entry was allowed to register it. A restoration needs one. No I/O."""
 
-from __future__ import annotations
-
 import hmac
 from typing import Final, NamedTuple
 

@@ -5,8 +5,6 @@ reports those for containers. Each round compares them with the stored marks, so
 corrected by the next one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -5,8 +5,6 @@ instead, which only this agent can use (:mod:`discovery.api.agents.vouchers`). A
 and does not save those of ``operate`` tokens. A node trusts its own disk, so its vouchers only name their tokens.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import deque

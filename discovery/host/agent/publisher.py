@@ -1,7 +1,5 @@
 """Give the DNS workers, the view (:mod:`.view`) and the check runner what the host knows better than the store."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterator, Mapping, Sequence

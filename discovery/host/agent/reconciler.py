@@ -1,7 +1,5 @@
 """Run the passes that make the registry agree with an agent's host: with its record, and with its service files."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

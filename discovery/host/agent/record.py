@@ -11,8 +11,6 @@ A *history* is the registry's sequence of revisions. A restore starts a new one,
 have revisions up to ``store.base``. See ``docs/decisions/043-host-record.md``.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final, Literal

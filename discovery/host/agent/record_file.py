@@ -3,8 +3,6 @@
 The file's modification time shows when the agent last ran. After a long stop, old check results must not count.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import logging

@@ -1,7 +1,5 @@
 """Read a host record in format 1, which kept each entry in up to five lists. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """The results of an entry's checks as its host knows them, by check ID. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final, Literal
 

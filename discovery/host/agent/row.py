@@ -5,8 +5,6 @@ local client has asked for while the registry was out of reach. :mod:`.transitio
 and :mod:`.decisions` says what follows from it. Times are seconds of a monotonic clock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final, Literal
 

@@ -1,7 +1,5 @@
 """Decide when an agent's record goes to the disk, and let a request wait for that."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator

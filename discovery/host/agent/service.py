@@ -1,7 +1,5 @@
 """Connect the reconciler to an agent's record, service files and checks, and start their tasks."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Run an action beside each request that takes long. The requests share a timer, because nearly all are quick."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable

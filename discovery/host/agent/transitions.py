@@ -49,8 +49,6 @@ undoable    a restored backup has it                                doubted
 ==========  ======================================================  ==========  ==========
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

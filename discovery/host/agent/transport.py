@@ -1,7 +1,5 @@
 """The way in which an agent writes to the registry: a node uses its own, and an edge uses HTTP."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Awaitable, Callable, Iterable

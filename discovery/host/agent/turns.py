@@ -1,7 +1,5 @@
 """Keep a client's request and a correction from changing the same entry at the same time."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Iterator

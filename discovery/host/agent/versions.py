@@ -1,7 +1,5 @@
 """Compare two versions of an entry. No I/O."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from discovery.base.model import Instance

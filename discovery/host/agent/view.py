@@ -10,8 +10,6 @@ After a restore, thousands of instances differ and each revision ends a few diff
 instances that have changed, tells its listeners which those are, and builds only the services that somebody reads.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple

@@ -9,8 +9,6 @@ but still counts in the length.
 Times are seconds of a monotonic clock.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Hashable, Mapping, Set
 from typing import Final

@@ -4,8 +4,6 @@ Both follow from data that all nodes share: the store and the leader's list of l
 none can be lost.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Collection
 from typing import Final

@@ -9,8 +9,6 @@ The same rule limits the probes started in one scheduling round. The scheduler o
 probes, which are served round-robin by service.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Decide what a probe may connect to on this agent, and run it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -4,20 +4,19 @@ The h2 library implements HTTP/2. This module adds the gRPC framing and the two 
 and its own threads. h2 takes over 1 MB, so it is loaded for the first gRPC check.
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import struct
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
+lazy from h2 import events
+lazy from h2.config import H2Configuration
+lazy from h2.connection import H2Connection
+lazy from h2.events import Event
+lazy from h2.exceptions import ProtocolError
 
 from discovery.base import limits
-
-if TYPE_CHECKING:
-    from h2.connection import H2Connection
-    from h2.events import Event
 
 _CHUNK_BYTES: Final = 256  # fed to h2 at once, so that a flood of small frames (0.05 ms each) is noticed early
 _PREFIX: Final = struct.Struct("!BI")  # compressed flag and length, which precede each gRPC message
@@ -52,10 +51,6 @@ async def check(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, auth
         OSError: if the connection fails.
         ValueError: if the response is not valid HTTP/2 or gRPC.
     """
-    from h2.config import H2Configuration
-    from h2.connection import H2Connection
-    from h2.exceptions import ProtocolError
-
     connection = H2Connection(H2Configuration(client_side=True, header_encoding=None))
     try:
         return _evaluate(await _exchange(connection, reader, writer, authority, service))
@@ -97,8 +92,6 @@ async def _exchange(
 
 
 def _on_event(response: _Response, event: Event) -> None:
-    from h2 import events
-
     response.events += 1
     if response.events > limits.CHECK_FRAMES_MAX:
         raise ValueError("too many frames")

@@ -4,8 +4,6 @@ Only the status and ``Location`` of a response matter. Health endpoints are ofte
 with a bare LF (RFC 9112 section 2.2), and the status counts even if the rest is malformed or never ends.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -4,8 +4,6 @@ A full HTTP client costs three times as much CPU, and an agent may run thousands
 (docs/decisions/024-checks.md).
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final, cast
 

@@ -5,11 +5,9 @@ When the list is not refreshed in time, a node treats every node as dead, includ
 taken over its checks, and without a leader it could not write results anyway.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
@@ -18,9 +16,7 @@ from discovery.cluster.lease.leadership import retrieve_exception
 from discovery.cluster.registry.leader_loop import LeaderLoop
 from discovery.cluster.store import Store
 from discovery.cluster.store.tables import agent_records
-
-if TYPE_CHECKING:  # an edge uses this module too, and has no Raft
-    from discovery.cluster.registry.service import Registry
+lazy from discovery.cluster.registry.service import Registry
 
 # The RPC kind is sent between nodes of different versions and must not change.
 KIND: Final = "living"

@@ -3,8 +3,6 @@
 The same observation always gives the same text, so that a steady check causes no writes.
 """
 
-from __future__ import annotations
-
 from http import HTTPStatus
 from typing import Final
 

@@ -5,8 +5,6 @@ Whatever the target does, a probe ends within its timeout, reads a bounded numbe
 result contains no text from the target.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import ssl

@@ -4,8 +4,6 @@ A lookup cannot be canceled and can take many seconds. Each therefore runs in a 
 delays neither the event loop's shared threads nor the exit of the process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

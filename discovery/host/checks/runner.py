@@ -4,14 +4,12 @@ Probe results stay in memory. Only changes are submitted, in batches: a node wri
 sends them to a node.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
 import time
 from collections.abc import Awaitable, Callable, Iterator
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
 import msgspec
 
@@ -31,9 +29,7 @@ from discovery.host.checks.live_nodes import LiveEdges, LiveNodes
 from discovery.host.checks.scheduler import Probe, Scheduler
 from discovery.host.checks.scripts import Scripts
 from discovery.host.checks.subjects import CheckedConsul, CheckedInstance, Declared, Key, consul_key
-
-if TYPE_CHECKING:  # an edge uses this module too, and has no Raft
-    from discovery.cluster.registry.service import Registry
+lazy from discovery.cluster.registry.service import Registry
 
 logger: Final = logging.getLogger(__name__)
 
@@ -74,6 +70,10 @@ class ConsulSource(Protocol):
         """Evaluate the alias check at a key."""
 
 
+# msgspec evaluates the annotations of fields, but not an alias. An edge must not load the registry.
+type _Cluster = Registry | None
+
+
 class Backend(msgspec.Struct, frozen=True):
     """The parts that connect a runner to a node or an edge.
 
@@ -91,7 +91,7 @@ class Backend(msgspec.Struct, frozen=True):
     submit: Callable[[Report], Awaitable[object]]
     results_max: int = limits.VERDICTS_PER_COMMAND_MAX
     renewals_max: int = limits.HEARTBEATS_PER_REQUEST_MAX
-    cluster: Registry | None = None
+    cluster: _Cluster = None
     runs_scripts: bool = False
     is_suspended: Callable[[], bool] = lambda: False
 

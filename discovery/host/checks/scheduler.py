@@ -4,8 +4,6 @@ The scheduler tracks every subject (:mod:`.subjects`) that this agent may have t
 (:mod:`.assignment`). All times are arguments, in seconds of a monotonic clock.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable, Collection, Iterable
 from itertools import count, islice

@@ -4,8 +4,6 @@ A command comes only from this agent's files, and exists only in this process's 
 one by its ID, so no client and no other agent can decide what runs here.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import fcntl

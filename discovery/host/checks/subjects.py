@@ -4,8 +4,6 @@ A *subject* is a native instance with all its checks, or one Consul check. An ag
 that neither a restart nor a takeover changes it, unless the subject has to *prove* itself: then the next probes decide.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ for which none vouches. A new leader therefore has the evidence already, also ab
 followed it. Times are monotonic seconds.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The task of a node that probes hosts, exchanges reports with its peers and, on the leader, proposes the marks."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -4,8 +4,6 @@ A probe is a TCP SYN, and a refusal is as good a response as an acceptance. Sile
 so a node that stalls gathers no evidence. Times are monotonic seconds.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final, NamedTuple
 

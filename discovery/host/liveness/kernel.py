@@ -3,8 +3,6 @@
 Nothing here waits in the event loop. A response that arrived while the process stalled is found at the next call.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

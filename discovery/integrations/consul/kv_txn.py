@@ -9,8 +9,6 @@ no write (the key is locked, the index differs, the value is unchanged) is retur
 makes every transaction linearizable on any node.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence, Set
 from typing import Final, Literal, Protocol, get_args

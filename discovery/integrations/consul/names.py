@@ -12,8 +12,6 @@ resolvers with QNAME minimization find them. As in Consul, a name that is a CNAM
 service) or TXT (a node) itself.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import chain

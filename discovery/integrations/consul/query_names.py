@@ -3,8 +3,6 @@
 A query is stored as a pseudo-instance. :mod:`discovery.cluster.feed.catalog_keys` defines the pairs in its ``meta``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from typing import Final, NamedTuple

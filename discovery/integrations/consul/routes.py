@@ -1,7 +1,5 @@
 """Route table of the Consul API, and all else that the server needs to mount it."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final
 

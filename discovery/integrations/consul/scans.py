@@ -4,8 +4,6 @@ The first read fills a :class:`Scan`. :mod:`.index` then marks the instances and
 examines only those. Nothing here depends on a token. A *label* is a service's name in the registry.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from operator import attrgetter

@@ -5,8 +5,6 @@ configured, it passes the rejected messages to this handler first. A transfer is
 it, in time slices of about a millisecond, so that other queries are served in between.
 """
 
-from __future__ import annotations
-
 import logging
 import struct
 from collections import deque

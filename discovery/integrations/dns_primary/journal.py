@@ -7,8 +7,6 @@ time. Any state back to ``oldest_serial`` can be reconstructed.
 Overrides have no serial, so the log and the snapshots hold the registry's instances in their place.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Container, Generator, Iterable, Iterator, Mapping, Set
 from itertools import chain, islice, takewhile

@@ -6,8 +6,6 @@ Only the node of a mirrored instance is known here. Other nodes change without a
 an old address.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterable, Mapping
 from typing import Final, NamedTuple
 

@@ -5,8 +5,6 @@ client's retransmission or an eavesdropper's replay changes nothing and gets the
 for longer than the signature is valid.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import logging

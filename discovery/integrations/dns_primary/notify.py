@@ -5,8 +5,6 @@
 is retried forever with exponential backoff, so a secondary that was down is notified within a minute of its return.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import socket

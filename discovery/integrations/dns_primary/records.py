@@ -7,8 +7,6 @@ cannot rotate a CNAME or hold other records beside it, so a name that has only a
 can pause between any two. The DNS-SD lists of a namespace are assembled from what each service contributes.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Generator, Iterable, Iterator, Mapping
 from itertools import compress, islice

@@ -4,8 +4,6 @@ The functions are generators that yield often, with ``None`` if they have nothin
 serve queries in between. A transfer always contains one consistent state of the zone, whatever changes while it runs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterable, Iterator, Mapping
 from heapq import merge
 from itertools import groupby

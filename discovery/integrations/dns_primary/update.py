@@ -12,13 +12,11 @@ on) cannot be written. An instance that has a lease, health checks or a host nam
 update.
 """
 
-from __future__ import annotations
-
 import functools
 import heapq
 import ipaddress
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Final, cast, get_args
+from typing import Final, cast, get_args
 
 import dnslib
 import msgspec
@@ -36,10 +34,7 @@ from discovery.dns.protocol.name import Kind, Labels, ParsedName
 from discovery.dns.zone.instance import packed
 from discovery.dns.zone.origin import Origin
 from discovery.integrations.consul import names as consul
-
-if TYPE_CHECKING:  # a DNS worker must not load the store
-    from discovery.cluster.store import Store
-
+lazy from discovery.cluster.store import Store
 
 SERVICE_INSTANCE_ID: Final = "dns"
 _ADDRESS_SIZES: Final = {codes.A: 4, codes.AAAA: 16}

@@ -3,8 +3,6 @@
 Sources: envoy.config.bootstrap.v3 in its JSON form, and gRFC A27, A29 and A65 for gRPC.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 

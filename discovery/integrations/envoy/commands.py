@@ -1,7 +1,5 @@
 """``discovery xds``: print the configuration that connects Envoy or gRPC to the xDS server."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import json

@@ -1,7 +1,5 @@
 """The pieces that all generated Envoy configurations share, in their JSON form. No I/O."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 Address = tuple[str, int]

@@ -1,7 +1,5 @@
 """The xDS server of an edge. It is imported only if ``xds.listen`` is set, because HTTP/2 and protobuf cost memory."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from discovery.api import auth

@@ -10,8 +10,6 @@ Source: Envoy, "xDS REST and gRPC protocol" and envoy.config.endpoint.v3.
 :mod:`.endpoints` encodes the resources. :mod:`.xds` pushes the same resources over gRPC.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 

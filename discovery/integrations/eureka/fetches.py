@@ -1,7 +1,5 @@
 """Eureka's reads: the full list, the delta, and the lookups by application, instance and virtual address."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Mapping

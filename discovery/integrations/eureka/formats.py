@@ -4,11 +4,10 @@ A document is a tree of dictionaries, as in Eureka's JSON. In XML, the key ``@na
 text of the element.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, NoReturn
+lazy from xml.parsers import expat  # hardly any client sends XML
 
 from discovery.api.schema import codec
 
@@ -74,8 +73,6 @@ def as_root(name: bytes, item: bytes, is_xml: bool) -> bytes:
 
 def parse_xml(body: bytes) -> dict[str, Any]:
     """Parse a document. Without a DTD it can define no entities. Raises InvalidInput."""
-    from xml.parsers import expat  # hardly any client sends XML
-
     stack: list[tuple[dict[str, Any], list[str]]] = [({}, [])]
 
     def start(_name: str, attributes: dict[str, str]) -> None:

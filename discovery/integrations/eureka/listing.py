@@ -7,8 +7,6 @@ clients cannot have known it earlier. After a restart or a restore, nothing is k
 instance then counts as changed, and so does every removal in the store's change log.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import weakref

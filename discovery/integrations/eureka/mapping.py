@@ -4,8 +4,6 @@ A value that differs from the native field, or has none, is kept in the metadata
 default. Any client can write such metadata through the native API, so an invalid value is read as the default.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple

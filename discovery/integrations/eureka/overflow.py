@@ -3,8 +3,6 @@
 The pairs that do not fit become one JSON object, whose text is cut into the values of ``eureka.overflow.NN``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Mapping
 from typing import Final
 

@@ -4,8 +4,6 @@
 of its local clients then treat it like a native request.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Awaitable, Callable

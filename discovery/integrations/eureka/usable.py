@@ -3,8 +3,6 @@
 Eureka only passes most fields on, so working applications have placeholders and wrong units in them.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping
 from ipaddress import IPv6Address, ip_address

@@ -1,9 +1,8 @@
 """``attend`` and ``oci-hook``. Hooks start the attendant as ``python -m discovery.integrations.hooks.attend``."""
 
-from __future__ import annotations
-
 import sys
 from typing import Any
+lazy import syslog
 
 import click
 
@@ -57,8 +56,6 @@ def hook(words: tuple[str, ...]) -> None:
 
 def main(arguments: list[str]) -> Any:
     """Run the attendant when a hook started it. Its stderr is /dev/null, so it logs to syslog."""
-    import syslog
-
     syslog.openlog("discovery-attend", syslog.LOG_PID, syslog.LOG_DAEMON)
     return run_attendant(RecordDirectory(*arguments[:1]), lambda text, _level: syslog.syslog(_one_line(text)))
 

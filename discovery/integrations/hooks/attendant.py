@@ -11,8 +11,6 @@ deregistration never waits for another container's heartbeat. Each distinct serv
 (:class:`Workers`), so that unreachable servers delay only the containers that use them.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import sched

@@ -6,8 +6,6 @@ previous result on. That includes a command that hangs or cannot be imported. Th
 :mod:`discovery.integrations.hooks.cni_commands`.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys
@@ -20,6 +18,7 @@ from discovery.base import limits
 from discovery.base.syntax import inputs
 from discovery.integrations.hooks import cni_protocol, log
 from discovery.integrations.hooks.cni_protocol import PROGRAM, CniError
+lazy from discovery.integrations.hooks import cni_commands  # it can fail during an installation
 
 
 def dispatch(command: str, environment: Mapping[str, str], data: bytes) -> tuple[int, Any]:
@@ -78,8 +77,6 @@ def _run_with_timeout(command: str, config: Mapping[str, Any], environment: Mapp
 
 def _run(command: str, config: Mapping[str, Any], environment: Mapping[str, str]) -> CniError | None:
     try:
-        from discovery.integrations.hooks import cni_commands  # imported late: it can fail during an installation
-
         if command != "DEL":
             cni_protocol.check_version(config, command)
         cni_commands.COMMANDS[command](config, environment)

@@ -4,8 +4,6 @@ The plugin sends no request to a server. It writes records for the attendant (``
 daemon that registers containers and renews their leases.
 """
 
-from __future__ import annotations
-
 import socket
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -19,6 +17,7 @@ from discovery.containers.linux import liveness
 from discovery.integrations.hooks import cni_config, cni_protocol, log, notify
 from discovery.integrations.hooks.cni_protocol import PROGRAM, CniError
 from discovery.integrations.hooks.records import InvalidRecord, Record, RecordDirectory, instance_id, record_key
+lazy from discovery.client import profile  # ADD must start quickly
 
 POLL_S: Final = 0.005
 DEL_WAIT_S: Final = 1.0
@@ -141,8 +140,6 @@ def status(config: Config, _environment: Environment) -> None:
         notify.start_attendant(records)
         if not _wait(records.has_attendant, ATTENDANT_START_S):
             raise CniError(cni_protocol.ERR_PLUGIN, "the attendant does not start; run `discovery attend` to see why")
-    from discovery.client import profile  # imported late, because ADD must start quickly
-
     if network.servers or profile.find():  # otherwise the attendant's environment names them
         _connect_to_any(profile.resolve(network.servers).servers)
 

@@ -12,8 +12,6 @@ container id. The namespace is the first of: ``DISCOVERY_NAMESPACE``, the label 
 and ``K8S_POD_NAMESPACE``.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple

@@ -3,8 +3,6 @@
 This module imports only the standard library, so that the plugin can pass a result on even if the rest fails to load.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from typing import Any, Final

@@ -3,8 +3,6 @@
 Most runtimes discard the stderr of a program that succeeds, so a failure also goes to the system log.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import socket

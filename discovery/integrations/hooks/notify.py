@@ -1,9 +1,8 @@
 """Notify the attendant about a container, and start the attendant if it is not running. Never blocks."""
 
-from __future__ import annotations
-
 import os
 import sys
+lazy import subprocess  # usually the attendant is already running
 
 from discovery.integrations.hooks.records import Record, RecordDirectory
 
@@ -35,8 +34,6 @@ def start_attendant(records: RecordDirectory) -> None:
 
     If another attendant is already running, the new one exits.
     """
-    import subprocess  # imported late: usually the attendant is already running
-
     command = [sys.executable, "-P", "-m", ATTENDANT_MODULE, os.path.abspath(records.path)]
     null = subprocess.DEVNULL
     process = subprocess.Popen(command, stdin=null, stdout=null, stderr=null, cwd="/", start_new_session=True)  # noqa: S603

@@ -8,15 +8,17 @@ only a small part of the standard library and does not load the rest of the CLI.
 See the OCI runtime specification 1.0, "Hooks" and "State".
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys
 from typing import Any, Final
+lazy import threading
 
 from discovery.base.limits import CONTAINER_HOOK_S_MAX, CONTAINER_STATE_BYTES_MAX
 from discovery.integrations.hooks import log
+lazy from discovery.containers.linux import liveness
+lazy from discovery.integrations.hooks.notify import report_started, report_stopped
+lazy from discovery.integrations.hooks.records import Record, RecordDirectory, instance_id, record_key
 
 PROGRAM: Final = "discovery oci-hook"
 PREFIX: Final = "discovery."
@@ -96,10 +98,6 @@ def handle(state: Any, options: Options) -> str:
     Raises:
         OSError: the record cannot be written, or the attendant cannot be started.
     """
-    from discovery.containers.linux import liveness
-    from discovery.integrations.hooks.notify import report_started, report_stopped
-    from discovery.integrations.hooks.records import Record, RecordDirectory, instance_id, record_key
-
     id, status, annotations = str(state["id"]), state["status"], state.get("annotations") or {}
     key = record_key("oci", id)
     if status == "stopped":
@@ -126,8 +124,6 @@ def _exit_on_timeout() -> None:
 
 def main(arguments: list[str]) -> int:
     """Run the hook and return the exit code, which is always 0."""
-    import threading
-
     watchdog = threading.Timer(CONTAINER_HOOK_S_MAX, _exit_on_timeout)  # fires even if the disk or stdin blocks
     watchdog.daemon = True
     container = ""

@@ -13,8 +13,6 @@ The attendant removes all four files after deregistration. Hooks start often, so
 of the standard library.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl
@@ -24,6 +22,7 @@ import re
 import socket
 from collections.abc import Iterator, Mapping
 from typing import Any, Final, NamedTuple
+lazy import hashlib  # rarely needed
 
 from discovery.base.limits import INSTANCE_ID_CHARS_MAX
 from discovery.base.system import atomic_file
@@ -100,8 +99,6 @@ def record_key(kind: str, *names: str) -> str:
     sanitized = _UNSAFE_CHARS.sub("_", exact)
     if sanitized == exact and len(exact) <= KEY_CHARS_MAX:
         return exact
-    import hashlib  # imported late: rarely needed
-
     return f"{sanitized[: KEY_CHARS_MAX - 33]}-{hashlib.sha256(os.fsencode(exact)).hexdigest()[:32]}"
 
 

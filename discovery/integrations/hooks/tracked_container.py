@@ -1,7 +1,5 @@
 """The attendant's state for one container: registration, lease renewal and deregistration."""
 
-from __future__ import annotations
-
 import functools
 import logging
 import threading

@@ -1,7 +1,5 @@
 """``discovery issuers``: manage the issuers whose JWTs workloads can exchange for tokens."""
 
-from __future__ import annotations
-
 import functools
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Consul's login, logout and ``token/self``. An auth method is an issuer, and an accessor ID is a token's name."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from aiohttp import web

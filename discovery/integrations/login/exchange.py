@@ -1,7 +1,5 @@
 """Exchange a JWT for a token, or renew the token that its holder already has."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import logging

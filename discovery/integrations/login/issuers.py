@@ -4,8 +4,6 @@ An issuer is a reserved key, so only an operator can write it, and backups hold 
 version, so a removed issuer leaves an empty key. A token's name says which issuer and subject it belongs to.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

@@ -3,8 +3,6 @@
 PyJWT loads ``cryptography``, so it is imported on first use. No error repeats any part of a JWT or a key.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import json
@@ -12,6 +10,11 @@ import re
 from collections.abc import Iterator
 from functools import lru_cache
 from typing import Any, Final, NamedTuple
+
+lazy import jwt
+lazy from cryptography import x509
+lazy from cryptography.exceptions import UnsupportedAlgorithm
+lazy from cryptography.hazmat.primitives.serialization import load_der_public_key
 
 from discovery.base import limits
 from discovery.base.errors import Unauthorized
@@ -104,10 +107,6 @@ def _from_json(text: str) -> list[dict[str, Any]]:
 
 def _from_pem(text: str) -> Iterator[dict[str, Any] | str]:
     """Yield a JWK for each block, or the reason why it has none."""
-    from cryptography import x509
-    from cryptography.exceptions import UnsupportedAlgorithm
-    from cryptography.hazmat.primitives.serialization import load_der_public_key
-
     blocks: list[tuple[object, x509.Name | None]] = []  # a key, and the subject of its certificate
     authorities = set()
     for kind, body in _PEM.findall(text):
@@ -133,8 +132,6 @@ def _from_pem(text: str) -> Iterator[dict[str, Any] | str]:
 
 
 def _to_jwk(public: object) -> dict[str, Any] | None:
-    import jwt
-
     for names in _ALGORITHMS.values():
         algorithm = jwt.get_algorithm_by_name(names[0])
         with contextlib.suppress(jwt.PyJWTError, *_MALFORMED):
@@ -144,8 +141,6 @@ def _to_jwk(public: object) -> dict[str, Any] | None:
 
 def _load(jwk: dict[str, Any]) -> _Key | str:
     """Return a key, or the reason why it cannot verify JWTs."""
-    import jwt
-
     if jwk.get("use", "sig") not in _SIGNING_USES:
         return "is not for signing JWTs, according to its field use"
     kind = jwk.get("crv", jwk.get("kty"))
@@ -170,8 +165,6 @@ def _load_all(keys: str) -> list[_Key]:
 
 def peek(text: str) -> tuple[dict[str, Any], object]:
     """Return the header of a JWT and the issuer that it claims, both unverified. Raises Unauthorized."""
-    import jwt
-
     try:
         parts = jwt.decode_complete(text, options={"verify_signature": False})
     except (jwt.PyJWTError, *_MALFORMED):
@@ -188,8 +181,6 @@ def verify(text: str, keys: str, issuer: str, audience: str, now_s: float) -> di
 
     The header only narrows the choice among these keys. Keys and URLs in it are ignored.
     """
-    import jwt
-
     header, _ = peek(text)
     for key in _load_all(keys):
         if header["alg"] not in key.algorithms or (key.id is not None and header.get("kid", key.id) != key.id):
@@ -214,8 +205,6 @@ def verify(text: str, keys: str, issuer: str, audience: str, now_s: float) -> di
 
 
 def _reason(error: Exception) -> str:
-    import jwt
-
     if isinstance(error, jwt.MissingRequiredClaimError):
         return f"has no claim {error.claim}" + "; for Nomad, give the identity a ttl" * (error.claim == "exp")
     reasons: dict[type, str] = {

@@ -1,7 +1,5 @@
 """Fetch the keys of issuers from their URLs. They are stored with the issuer, so every node has them in an outage."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -1,7 +1,5 @@
 """The native routes: the login, and the operator's list of issuers."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from typing import Final

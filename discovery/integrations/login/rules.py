@@ -1,7 +1,5 @@
 """Turn the claims of a JWT into permissions. ``reserved_keys.issuer_rules`` has the syntax. No I/O."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """Read the fields of a JSON record that any program may have written, for the etcd and ZooKeeper adapters. No I/O."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Any, Final

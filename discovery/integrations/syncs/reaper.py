@@ -8,8 +8,6 @@ leaves alone settings that an operator has changed, and those of earlier version
 while running.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """``GET /api/v1/syncs``: the state of each sync, from its keys (:mod:`discovery.base.reserved_keys.sync_keys`)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from operator import attrgetter
 from typing import Final, TypedDict

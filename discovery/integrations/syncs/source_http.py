@@ -1,7 +1,5 @@
 """HTTP with httpx2, for the sources that are not discovery clusters and have no client library: Consul and etcd."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 import time

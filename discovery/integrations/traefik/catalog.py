@@ -4,8 +4,6 @@ It has a service ``SERVICE.PROJECT`` for the containers with ``traefik.enable=tr
 Traefik parses each instance by itself, so broken labels affect no other. After an error, it keeps its routes.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final, cast
 
 from aiohttp import web

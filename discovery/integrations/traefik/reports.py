@@ -1,7 +1,5 @@
 """The handler with which a container tracker reports Traefik labels (:mod:`discovery.base.traffic.traefik`)."""
 
-from __future__ import annotations
-
 from typing import Final, cast
 
 from aiohttp import web

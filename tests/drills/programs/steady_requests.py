@@ -5,8 +5,6 @@ each kind of request as JSON. Except for the queries from kept ports, none is re
 connection or port.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import signal

@@ -1,7 +1,5 @@
 """The agent of a registry in memory, with a clock that the test advances."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Store Consul services and checks as clusters with cluster-wide IDs did. No request creates them any more."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Fixtures that serve the API from the real store, without Raft."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Ask each HTTP interface for the addresses that it offers to the callers of a service."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Awaitable, Callable
 from typing import Any

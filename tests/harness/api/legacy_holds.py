@@ -1,7 +1,5 @@
 """Store drains and maintenance in the form that they had before holds were records of their own."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from discovery.base import feature_levels

@@ -1,7 +1,5 @@
 """Read the addresses of the service ``web`` through each interface that chooses instances."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

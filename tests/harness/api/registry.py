@@ -1,7 +1,5 @@
 """A registry that applies commands directly to a store in memory."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """Serve the API of a registry on loopback, and send requests to it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import io

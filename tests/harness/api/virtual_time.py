@@ -1,7 +1,5 @@
 """A registry in virtual time whose real API a synchronous client calls without a socket."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import re

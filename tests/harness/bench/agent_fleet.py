@@ -1,7 +1,5 @@
 """Control the simulated edges of :mod:`harness.bench.agent_load`, and observe what they do to a cluster."""
 
-from __future__ import annotations
-
 import json
 import os
 import select

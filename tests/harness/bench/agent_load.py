@@ -8,8 +8,6 @@ Each line on stdin is a JSON array with the name of a method of :class:`Steps` a
 result as a line of JSON. :mod:`harness.bench.agent_fleet` is the other end.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

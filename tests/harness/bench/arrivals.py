@@ -1,7 +1,5 @@
 """Record when each revision of the feed arrives at many edges, and derive the delays of writes. No I/O."""
 
-from __future__ import annotations
-
 import functools
 from bisect import bisect_right
 from collections import Counter

@@ -1,7 +1,5 @@
 """Real servers with a small capacity, so that one machine can saturate many of them and still run the cluster."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

@@ -11,8 +11,6 @@ The counts depend neither on the machine nor on the Python version:
 - The first request of each kind is not counted. It fills a cache, and so misses the calls that only a hit makes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Measure what a change costs an edge with the container network. Its cluster has real daemons and stand-in engines."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import datetime

@@ -1,7 +1,5 @@
 """A Consul cluster on the machines of a discovery cluster, so that one event hits both."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from typing import Any, Final

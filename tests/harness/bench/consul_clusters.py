@@ -1,7 +1,5 @@
 """Three-member clusters of discovery and Consul, and the Consul API requests that both receive."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import tempfile

@@ -3,8 +3,6 @@
 ``python -m harness.bench.consul_run AGENT_URL SERVICE PORT plain|mesh COMMAND...``
 """
 
-from __future__ import annotations
-
 import signal
 import socket
 import subprocess

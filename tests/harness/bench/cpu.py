@@ -3,8 +3,6 @@
 On a shared machine, only CPU time separates slow code from a busy host.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterable

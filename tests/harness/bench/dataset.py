@@ -4,8 +4,6 @@ The instances are grouped in services of :data:`PER_SERVICE` and have one-hour l
 them. This module uses only names that 0.1.0 exports too, so that each release can write its own data directory.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -1,7 +1,5 @@
 """The DNS traffic of containers: search lists, outside names and cookies, with the responses that they must get."""
 
-from __future__ import annotations
-
 import random
 import socket
 import struct

@@ -3,8 +3,6 @@
 Each runs one member with its data on disk, and holds the instances of the benchmark zone without leases.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager

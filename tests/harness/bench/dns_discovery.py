@@ -1,7 +1,5 @@
 """Run our DNS worker for a benchmark: its settings, its zone and a stream of changes."""
 
-from __future__ import annotations
-
 import itertools
 import random
 import socket

@@ -1,7 +1,5 @@
 """DNS load generator, latency probe, and measurement of a server's CPU time and memory."""
 
-from __future__ import annotations
-
 import os
 import select
 import socket

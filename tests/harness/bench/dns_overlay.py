@@ -6,8 +6,6 @@
 in alternating rounds. Their CPU time includes the kernel's.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import socket

@@ -1,7 +1,5 @@
 """Run NSD, Knot, BIND, Unbound and dnsmasq on a generated zone for comparison, each with one serving thread."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """The zones and queries that compare answers under a selection policy with plain answers."""
 
-from __future__ import annotations
-
 import random
 import socket
 import time

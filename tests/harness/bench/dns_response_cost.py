@@ -1,7 +1,5 @@
 """Measure the CPU time per response in the worker's own code, in this process and without the kernel."""
 
-from __future__ import annotations
-
 import random
 import socket
 import struct

@@ -1,7 +1,5 @@
 """The zone and queries of the DNS benchmark: services of five instances, with SRV records and instance names."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from typing import Final

@@ -3,8 +3,6 @@
 They use a minimal protocol class, because a client library would need more CPU time than the nodes under test.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Callable, Mapping

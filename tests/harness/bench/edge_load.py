@@ -7,8 +7,6 @@ Commands on stdin are ``expect KEY`` and, after the key was written, ``measure T
 response. Times are monotonic seconds, which are the same for all processes of a machine.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -1,7 +1,5 @@
 """Three etcd members for the benchmark of the native API, and the gRPC calls that do the jobs of a registry."""
 
-from __future__ import annotations
-
 import json
 import signal
 import tempfile

@@ -5,8 +5,6 @@ The caller departs from the defaults only in its timeout of 2 s, and has no Spri
 without a drain. Both registries have 100 more instances, or Eureka's self-preservation would keep the dead providers.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -1,7 +1,5 @@
 """Time a new container's first answered call by name across two hosts, from the start of ``docker run``."""
 
-from __future__ import annotations
-
 import datetime
 import itertools
 import shlex

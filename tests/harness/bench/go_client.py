@@ -4,8 +4,6 @@ The client shares the cores with the servers. wrk needs far less CPU time than a
 discovery alone would handicap etcd.
 """
 
-from __future__ import annotations
-
 import contextlib
 import queue
 import subprocess

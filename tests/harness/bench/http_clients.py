@@ -3,8 +3,6 @@
 wrk (Debian: ``wrk``) is written in C and sends prepared requests, so that the server is the bottleneck.
 """
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import tempfile

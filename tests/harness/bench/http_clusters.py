@@ -1,7 +1,5 @@
 """A cluster of discovery for benchmarks, and the requests that they send to it."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

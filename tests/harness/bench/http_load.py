@@ -1,7 +1,5 @@
 """Put a node's HTTP API under maximum load: ``python -m harness.bench.http_load URL``."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

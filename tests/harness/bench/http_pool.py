@@ -3,8 +3,6 @@
 It uses a minimal protocol class, because a client library would need more CPU time than the servers under test.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import deque

@@ -1,7 +1,5 @@
 """Measure each process of an idle edge with the container network, on a host that boots."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import Final

@@ -3,8 +3,6 @@
 The page is the only input, so the plot cannot disagree with the tables.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterator, Sequence

@@ -6,8 +6,6 @@ Unlike calls, lines include inline loops. They miss the work inside a built-in f
 directly follows a change, so that a cache of the whole registry cannot hide its cost.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

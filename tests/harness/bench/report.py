@@ -1,7 +1,5 @@
 """Format benchmark results as Markdown tables and compare them with goals. No I/O."""
 
-from __future__ import annotations
-
 import math
 import re
 import statistics

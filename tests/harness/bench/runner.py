@@ -1,7 +1,5 @@
 """Code shared by the benchmark scripts: options, a description of the machine, and output of the results."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import platform

@@ -1,7 +1,5 @@
 """Work out what many sites that mirror each other need, from the costs that ``bench_sync.py`` measures. No I/O."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from discovery.base import limits

@@ -4,8 +4,6 @@
 :data:`WAYS`, or a URL. A call starts when it is due, even if earlier ones hang, as independent users' requests do.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """Compare the maximum throughput of several clusters in alternating rounds."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ Most services have a few instances, and some have thousands. A few namespaces ha
 are not ready, held or lost, and some services are down.
 """
 
-from __future__ import annotations
-
 import base64
 import itertools
 import math

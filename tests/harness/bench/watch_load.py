@@ -5,8 +5,6 @@ from stdin (see :func:`main`) and results are written to stdout as JSON. Times a
 for all processes of a machine.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -1,7 +1,5 @@
 """Validate a ClusterLoadAssignment as Envoy and gRPC do, and compute where each of them sends its traffic."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

@@ -4,8 +4,6 @@ Writers put keys on all nodes in turn, instances send heartbeats, and every node
 every node must have all acknowledged writes and resolve all instances, and no live instance may have been evicted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from base64 import b64decode

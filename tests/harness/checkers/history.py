@@ -8,8 +8,6 @@ An operation has one of three outcomes:
 - *unknown*: it may have taken effect at any time since it was sent, or may still do so.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable

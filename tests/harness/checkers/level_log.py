@@ -1,7 +1,5 @@
 """Stored logs that freeze what ``apply`` does at each feature level."""
 
-from __future__ import annotations
-
 import hashlib
 import lzma
 from pathlib import Path

@@ -11,8 +11,6 @@ configurations differ only in such operations, the one that has used a subset do
 Without this, every unknown write would double the search.
 """
 
-from __future__ import annotations
-
 import heapq
 from bisect import bisect
 from collections import defaultdict

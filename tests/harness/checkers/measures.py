@@ -1,7 +1,5 @@
 """Evaluate what the clients of :mod:`discovery.cli.drill.workload` have recorded."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from discovery.cli.drill.report.observations import NO_ANSWER, SERVFAIL, Reply, longest_gap

@@ -9,8 +9,6 @@ outcome, the key's revision is unknown until a client reads it. A comparison wit
 model errs toward accepting the history.
 """
 
-from __future__ import annotations
-
 from math import inf
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Translate history operations to HTTP requests, and HTTP responses to operation results."""
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Callable, Mapping

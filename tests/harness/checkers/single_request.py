@@ -5,8 +5,6 @@ write that was applied just before its server died then ends in "connection refu
 sent.
 """
 
-from __future__ import annotations
-
 import asyncio
 import http.client
 import io

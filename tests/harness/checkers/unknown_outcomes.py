@@ -5,8 +5,6 @@ revision before the first such read ended. Values that were never read are inter
 histories are linearizable. Both keep the search small when many outcomes are unknown.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final

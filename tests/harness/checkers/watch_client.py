@@ -1,7 +1,5 @@
 """Threads that watch real nodes, switch between them, and pass every event to a :class:`WatchChecker`."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

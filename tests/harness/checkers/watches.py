@@ -5,8 +5,6 @@ detects gaps, duplicates, reordering, split groups and a wrong final state. The 
 so each change proves that no earlier one is missing. An instance that is updated or removed must have been seen before.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

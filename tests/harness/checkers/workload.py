@@ -11,8 +11,6 @@ There are three kinds of client (:data:`ROLES`):
 Writers occasionally disconnect before the response can arrive.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 Like a NodePort, it hides the client's address and knows nothing about the leader.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

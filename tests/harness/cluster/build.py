@@ -1,7 +1,5 @@
 """Compile small test programs, and cache them until their source changes."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """One blocking interface to the HTTP libraries that the Python client has adapters for."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ssl

@@ -1,7 +1,5 @@
 """A test CA that issues node certificates, including ones that must be rejected."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import Final

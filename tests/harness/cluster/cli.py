@@ -1,7 +1,5 @@
 """Run ``discovery`` commands in the test's process, which saves the start of an interpreter for each."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 

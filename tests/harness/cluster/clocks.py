@@ -4,8 +4,6 @@ libfaketime also rewrites waits on condition variables, which Python's GIL uses.
 seconds, which a real clock change would not cause. This shim changes only the reported time.
 """
 
-from __future__ import annotations
-
 import mmap
 import struct
 import subprocess

@@ -1,7 +1,5 @@
 """Start labeled containers on a cluster of Debian hosts that boot, and check that every host resolves them."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

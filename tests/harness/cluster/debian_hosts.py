@@ -9,8 +9,6 @@ The bridge has no route to the outside. Its address is the hosts' gateway and na
 ``OUTSIDE_NAME``. Needs root, overlayfs, a mounted cgroup2 and ``make layers``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import shlex

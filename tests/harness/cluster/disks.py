@@ -1,7 +1,5 @@
 """File systems that a test can fill, throttle or copy. Mounting them needs root."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path

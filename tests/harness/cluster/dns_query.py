@@ -1,7 +1,5 @@
 """A minimal stub resolver for tests: sends one query and returns the response as text."""
 
-from __future__ import annotations
-
 import socket
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Run real edges on one host, like the nodes of :mod:`harness.cluster.nodes`."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Iterable, Iterator, Sequence

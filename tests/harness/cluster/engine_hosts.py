@@ -1,7 +1,5 @@
 """Empty machines that each run a container engine, for ``init`` and ``join`` with ``--containers``."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

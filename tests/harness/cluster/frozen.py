@@ -3,8 +3,6 @@
 Data directories name the addresses of their members, so each archive has fixed loopback addresses of its own.
 """
 
-from __future__ import annotations
-
 import fcntl
 import json
 import lzma

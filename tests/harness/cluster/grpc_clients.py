@@ -6,8 +6,6 @@ with the prefix ``wait:`` is called with wait-for-ready.
 With ``DISCOVERY_MESH_DIR``, they use xDS credentials.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

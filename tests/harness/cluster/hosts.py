@@ -5,8 +5,6 @@ The bridge has its own namespace, so the machine's links and firewall rules are 
 (iproute2) and ``nft`` (nftables).
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

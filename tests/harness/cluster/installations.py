@@ -1,7 +1,5 @@
 """A secured cluster and an edge on loopback, where each host has its own installation that a test can replace."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import os

@@ -1,7 +1,5 @@
 """``discovery drill`` for busy machines: ``--short`` gets longer TTLs and less load, and durations get wide limits."""
 
-from __future__ import annotations
-
 import runpy
 import sys
 from dataclasses import replace

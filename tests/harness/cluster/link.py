@@ -1,7 +1,5 @@
 """A TCP relay on loopback that stands for the link between two sites. It counts bytes, and can go silent."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import threading

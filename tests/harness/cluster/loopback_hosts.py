@@ -1,7 +1,5 @@
 """Hosts for ``discovery init`` and ``discovery join`` that share the loopback address, and need no root."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Keep bounds on speed and memory out of ordinary tests, which run in parallel on busy machines."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import pytest

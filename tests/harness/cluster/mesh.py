@@ -11,8 +11,6 @@
 Needs root and Envoy (``make clients``).
 """
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import itertools

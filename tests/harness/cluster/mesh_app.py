@@ -4,8 +4,6 @@ Port 8080 speaks HTTP, and responds like a backend of :mod:`harness.cluster.traf
 ``/fail/NAME`` gets status 500. Port 7000 sends ``hello from NAME`` first, and then echoes. Both open after the delay.
 """
 
-from __future__ import annotations
-
 import json
 import socket
 import socketserver

@@ -1,7 +1,5 @@
 """Calls to :mod:`harness.cluster.mesh_app` through a sidecar, and a capture of what they put on the wire."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import threading

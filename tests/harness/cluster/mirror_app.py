@@ -5,8 +5,6 @@ The paths in :data:`RESPONSES` get those bytes instead. ``/drop`` closes the con
 are appended to ``LOG``. The variable ``PORT`` selects another port.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Run ``discovery sync cluster`` between test clusters, and read what it has mirrored."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager

@@ -7,8 +7,6 @@ Ports are below the kernel's ephemeral range, so a client connection cannot take
 down. They stay locked until this process exits, so tests can run in parallel.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import http.client

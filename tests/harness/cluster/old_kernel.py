@@ -4,8 +4,6 @@ All other files are the machine's own, which the guest mounts read-only over 9p.
 The guest has no network device. QEMU emulates its processor, so the machine needs no KVM.
 """
 
-from __future__ import annotations
-
 import platform
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Inspect, stop and schedule processes, using ``/proc``."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """A cluster as ``discovery dev`` starts it, which ``discovery drill`` can control without a plan file."""
 
-from __future__ import annotations
-
 import shlex
 import subprocess
 import sys

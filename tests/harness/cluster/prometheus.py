@@ -1,7 +1,5 @@
 """A real Prometheus with the shipped alert rules, configured as the manual says."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

@@ -1,7 +1,5 @@
 """Run Raft members in the test's event loop, with real sockets and disks."""
 
-from __future__ import annotations
-
 import shutil
 import socket
 from collections.abc import Sequence

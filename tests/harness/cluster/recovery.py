@@ -1,7 +1,5 @@
 """Steps and checks that the tests of ``docs/recovery.md`` and ``discovery recover`` share."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Run the previous release from the git history, as the start of an upgrade or the baseline of a benchmark."""
 
-from __future__ import annotations
-
 import subprocess
 import tempfile
 from contextlib import suppress

@@ -4,8 +4,6 @@ Each function raises ``unittest.SkipTest`` if its requirement is missing. In CI,
 into a failure.
 """
 
-from __future__ import annotations
-
 import importlib
 import os
 import shutil

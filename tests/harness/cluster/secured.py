@@ -4,8 +4,6 @@ The commands run in this process, and the daemons are its children. Each therefo
 its log or kill it like any :class:`~harness.cluster.nodes.Node`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

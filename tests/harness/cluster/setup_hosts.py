@@ -4,8 +4,6 @@ Each has its own network, host name, processes, ``/etc``, ``/var/lib`` and home 
 their defaults and change nothing outside. Needs root, iproute2, nftables and util-linux.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """An edge and a ``discovery run`` client that keep running while a test breaks and recovers their cluster."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import subprocess

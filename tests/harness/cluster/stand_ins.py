@@ -4,8 +4,6 @@
 daemon is ready, and the daemon runs in the group ``discovery``. ``ssh`` asks the test's process to run its command.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

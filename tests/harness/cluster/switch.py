@@ -7,8 +7,6 @@ The last device is the test client's, and its frames pass without faults.
 devices exist and exits when its stdin closes.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import fcntl

@@ -1,7 +1,5 @@
 """Inject faults into the system calls of a running process, using strace."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

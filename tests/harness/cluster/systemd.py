@@ -7,8 +7,6 @@ root and the Debian package systemd.
 It starts in a second, but runs none of the boot units. :mod:`harness.cluster.debian_hosts` boots whole systems.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

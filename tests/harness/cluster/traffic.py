@@ -5,8 +5,6 @@ come from ``time.monotonic()``, which is the same for all processes of a machine
 request reached a deregistered backend, however long the proxy held it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

@@ -1,7 +1,5 @@
 """An operator who follows the manual's pages at one host of a cluster from ``discovery init`` and ``join``."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

@@ -1,7 +1,5 @@
 """A minimal xDS client that subscribes to the endpoints of one resource on a real node or edge."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 from typing import Final

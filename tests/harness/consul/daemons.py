@@ -1,7 +1,5 @@
 """Consul agents and edges on the machines of :mod:`harness.cluster.setup_hosts`."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -4,8 +4,6 @@ Both have the names n1 to n5 and the same addresses. On every host these names r
 Nothing else resolves, and no route leaves the network.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterator, Sequence

@@ -6,8 +6,6 @@ UUIDs, the order of instances, DNS TTLs) are not compared, nor are the definitio
 ``null`` equals an empty list or object. The order of events is not compared, because Consul's gossip reorders them.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """One host of a deployment: its agent, the programs that run on it, and its faults."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

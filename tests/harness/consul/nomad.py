@@ -4,8 +4,6 @@ Nomad probes cloud metadata addresses, container engines and its update service 
 :class:`Machine`, whose network has no way out, and with all of these switched off. For Consul it has its defaults.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Random writes to a small Consul catalog, for the property tests of its reads."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

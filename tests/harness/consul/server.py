@@ -1,7 +1,5 @@
 """A real Consul agent, by default on a loopback address, where it needs no root."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Sample services for a deployment, and views of them in the catalog."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from collections.abc import Iterator

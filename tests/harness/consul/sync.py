@@ -1,7 +1,5 @@
 """Run ``discovery sync consul`` as a process."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

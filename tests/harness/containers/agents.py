@@ -4,8 +4,6 @@ A :class:`ContainerEnv` runs ``discovery track`` against an engine from :mod:`ha
 each node's DNS answers with the engine's running containers. Times use :func:`time.time`, as engines do.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

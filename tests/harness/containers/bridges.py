@@ -1,7 +1,5 @@
 """Stand-ins for containers: network namespaces on the bridges of a host, whose servers answer with their name."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import select

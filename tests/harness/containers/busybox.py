@@ -1,7 +1,5 @@
 """A minimal image built from Debian's busybox package, as a directory or a tar archive. Nothing is downloaded."""
 
-from __future__ import annotations
-
 import io
 import shutil
 import tarfile

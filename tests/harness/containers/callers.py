@@ -8,8 +8,6 @@ milliseconds at which the call was due, and the replica's identity or an error. 
 from ``$FIRST``, and is then started again.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -4,8 +4,6 @@ It needs the ``bridge`` and ``host-local`` plugins (Debian package containernetw
 ``discovery-cni`` from this source tree.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -5,8 +5,6 @@ under those names, so nothing is pulled. Its ``/etc/resolv.conf`` names a resolv
 :data:`OUTSIDE_NAME`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -4,8 +4,6 @@ It is deliberately independent of the client under test. Docker and Podman both 
 endpoints are under ``/libpod``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

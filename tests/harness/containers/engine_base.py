@@ -3,8 +3,6 @@
 :mod:`harness.containers.engines` has the two implementations.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

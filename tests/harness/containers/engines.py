@@ -17,8 +17,6 @@ Docker has its own containerd, which can be killed separately. For a bare runtim
 Debian packages: docker.io containerd runc podman conmon netavark aardvark-dns catatonit busybox-static iptables.
 """
 
-from __future__ import annotations
-
 import contextlib
 import subprocess
 from collections.abc import Iterator, Mapping, Sequence

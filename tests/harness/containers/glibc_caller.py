@@ -1,7 +1,5 @@
 """A caller that resolves names with glibc, which sorts the addresses by RFC 3484."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -4,8 +4,6 @@ Read the engines' handlers before you add one, because a GET can have effects to
 ``changes`` mount a container's file system, and so can the parameter ``size``.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Final

@@ -4,8 +4,6 @@ The host is a network namespace from :mod:`harness.cluster.hosts`. ``discovery i
 and plugins find through the client profile. Runtimes run in sandboxes inside the host.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

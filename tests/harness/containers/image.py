@@ -5,8 +5,6 @@ busybox shell. ``/wheels`` holds the output of ``make wheels``, and ``/etc/pip.c
 Dockerfile can therefore be built unmodified. Like the official image, it has no bytecode for the standard library.
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
 import re

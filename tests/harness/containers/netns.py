@@ -4,8 +4,6 @@ Short names use the Kubernetes search list with ``ndots:4``. The node listens on
 127.0.0.1:8600 and 127.0.0.1:8500. Needs root and ``ip`` (iproute2).
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

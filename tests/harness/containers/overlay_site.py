@@ -1,7 +1,5 @@
 """Hosts in network namespaces with the overlay's rules, a firewall like Docker's, and stand-ins for containers."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import subprocess

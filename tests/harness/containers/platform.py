@@ -1,7 +1,5 @@
 """A cluster of container hosts that the manual's commands set up from the package."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import sys

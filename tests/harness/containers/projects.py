@@ -1,7 +1,5 @@
 """Compose projects on hosts that boot, whose containers answer with identities such as ``db.shop@n1``."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import shlex

@@ -1,7 +1,5 @@
 """A relay to an engine's socket: ``python relay.py LISTEN SOCKET``. ``LISTEN`` is a path or a loopback port."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sys

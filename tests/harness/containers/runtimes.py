@@ -10,8 +10,6 @@
 Debian packages: runc (crun) busybox-static iptables.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

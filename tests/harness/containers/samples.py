@@ -1,7 +1,5 @@
 """Sample container inspections for tests."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from discovery.containers.model.container import Container, parse_inspection

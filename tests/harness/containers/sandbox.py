@@ -10,8 +10,6 @@ kills these processes by pid, and the namespaces disappear with the last one.
 Needs root, iproute2 and iptables. :func:`require_sandbox` skips the test if the kernel does not allow a sandbox.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

@@ -3,8 +3,6 @@
 Each is named after its repository on GitHub. A service listens on the ports that the real program would.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final, NamedTuple
 
 from harness.containers.projects import stand_in

@@ -4,8 +4,6 @@ The images are made from the files of the layers ``workloads``, ``callers``, ``p
 busybox and the program of ``identity.c``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import shlex

@@ -4,8 +4,6 @@ PROGRAM is the ``discovery`` command in a virtual environment of that release. W
 of three crashed nodes instead.
 """
 
-from __future__ import annotations
-
 import argparse
 import base64
 import contextlib

@@ -5,8 +5,6 @@
 The functions describe whichever ``discovery`` package is importable.
 """
 
-from __future__ import annotations
-
 import ast
 import importlib
 import inspect
@@ -37,8 +35,8 @@ Bindings = dict[str, ast.expr]
 
 def routes() -> Iterator[Entry]:
     """Yield each method of each route of all APIs, with the query parameters of the native ones."""
-    modules = ("routes", "consul.routes", "eureka.routes", "login.consul")
-    for route in (route for module in modules for route in pkgutil.resolve_name(f"discovery.api.{module}:ROUTES")):
+    modules = ("api.routes", "api.integrations")
+    for route in (route for module in modules for route in pkgutil.resolve_name(f"discovery.{module}:ROUTES")):
         for method, endpoint in route.methods.items():
             yield f"route {method} {_anonymous(route.pattern)}", sorted(endpoint.query)
 

@@ -1,7 +1,5 @@
 """Generate the plain manifests in ``deploy/kubernetes`` from the Helm chart: ``make manifests``."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from typing import Final

@@ -3,8 +3,6 @@
 Each file of a part gets a pytest process of its own. They run one after another, because some measure speed.
 """
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """Write the permission of every route into ``docs/reference/permissions.md``. Run by ``make man``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

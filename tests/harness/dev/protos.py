@@ -1,7 +1,5 @@
 """Extract the descriptors that the xDS server needs from the package ``xds-protos``. ``make protos`` runs this."""
 
-from __future__ import annotations
-
 import importlib
 import sys
 from pathlib import Path

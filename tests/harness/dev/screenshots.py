@@ -3,8 +3,6 @@
 Needs ``make clients``, Chromium and pngquant. The committed files use the font Inter (Debian: fonts-inter).
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import tempfile

@@ -4,8 +4,6 @@ It names test functions, so that it outlasts new parameters. An outdated list on
 renamed test counts as quick, and a line without a test has no effect.
 """
 
-from __future__ import annotations
-
 import collections
 from collections.abc import Mapping, Sequence
 from typing import Final

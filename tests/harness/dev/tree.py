@@ -1,7 +1,5 @@
 """The files of this checkout, for tests that inspect the project itself."""
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Iterator
 from functools import cache

@@ -1,7 +1,5 @@
 """Requests for a Eureka server, and a form of the responses in which those of two servers can be compared."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import re

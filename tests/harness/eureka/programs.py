@@ -3,8 +3,6 @@
 The programs are in ``tests/drills/programs/eureka``. ``make slow-programs`` builds the two in Java.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

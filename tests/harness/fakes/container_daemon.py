@@ -1,7 +1,5 @@
 """A stand-in for the daemon of a container process: its two sockets, with the real link and the real API."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -4,8 +4,6 @@ It serves the API paths that the agent uses on a Unix socket, from a dictionary 
 client that sends a request which might change a real engine.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -1,7 +1,5 @@
 """Descriptions of container hosts and their containers, for tests of the addresses that callers get."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from discovery.base.model import Instance, Port

@@ -1,7 +1,5 @@
 """A fake of the batch buffers in :mod:`discovery.dns.transport.mmsg`, which needs no socket."""
 
-from __future__ import annotations
-
 import ipaddress
 import mmap
 import sys

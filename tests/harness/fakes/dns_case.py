@@ -1,7 +1,5 @@
 """Helpers for DNS tests: a fake registry, query packets, and expected responses written as zone-file text."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

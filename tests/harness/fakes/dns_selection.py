@@ -1,7 +1,5 @@
 """Observes which instances DNS selects, by counting the responses to many queries."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 

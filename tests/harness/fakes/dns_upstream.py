@@ -1,7 +1,5 @@
 """A fake upstream DNS server with scripted behavior."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import threading

@@ -1,7 +1,5 @@
 """Runs a real DNS worker process against a fake node, for tests and benchmarks."""
 
-from __future__ import annotations
-
 import json
 import select
 import signal

@@ -1,7 +1,5 @@
 """A DNS worker with its responder and its forwarder, without sockets, and with a scripted upstream."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, cast
 

@@ -1,7 +1,5 @@
 """A full disk for :mod:`discovery.base.system.atomic_file`."""
 
-from __future__ import annotations
-
 import os
 from typing import IO, Any
 

@@ -1,7 +1,5 @@
 """A stub HTTP server that sends scripted responses and records requests, for testing clients of our API."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import ssl

@@ -3,8 +3,6 @@
 It validates nothing, so it can hold invalid objects, and a test can replace any response with arbitrary bytes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import threading

@@ -1,7 +1,5 @@
 """Run a reflector in the test's process and record what it delivers."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Sequence
 

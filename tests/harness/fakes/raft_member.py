@@ -4,8 +4,6 @@ As a program (``python -m harness.fakes.raft_member JSON``) it reads JSON comman
 stdout, one per line. The tests kill it without warning and restart it on the same directory.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Raft engines on a fake network. Messages stay queued until a test delivers or drops them, and time is manual."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """A real peer transport whose owner only records what happens."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Mapping
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Static DNS records for tests, loaded from text as the supervisor loads them from files."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A healthy provider for TCP checks."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import threading

@@ -1,7 +1,5 @@
 """Find out which addresses of a service each interface of a host offers to a caller."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import http.client

@@ -3,8 +3,6 @@
 A client is dumb: it repeats a request until it gets an answer, and never registers again by itself.
 """
 
-from __future__ import annotations
-
 import http.client
 import socket
 import threading

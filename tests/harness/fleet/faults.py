@@ -1,7 +1,5 @@
 """Start and end the faults of a plan on real hosts. The runner records their effects in the model."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import signal

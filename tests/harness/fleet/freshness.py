@@ -4,8 +4,6 @@ A writer gives a beacon a new address every second. Each host is asked for that 
 sent reads and writes with the revoked tokens. A host that admits its staleness may be behind.
 """
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import itertools

@@ -4,8 +4,6 @@ Like ``consul lock``, a holder watches its key with consistent blocking reads. I
 shows that the key is no longer its own. It does not time its own session, so the agent must tell it.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 import time

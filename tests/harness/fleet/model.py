@@ -4,8 +4,6 @@ The model states guarantees 12 and 14 of ``docs/guarantees.md`` and shares no co
 ``True``, ``False``, or ``None`` if the guarantees allow both.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 from collections.abc import Collection, Iterator

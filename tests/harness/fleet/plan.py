@@ -1,7 +1,5 @@
 """Derive the operations and faults of a fleet test from a seed. No I/O."""
 
-from __future__ import annotations
-
 import enum
 import random
 from collections.abc import Collection, Sequence

@@ -1,7 +1,5 @@
 """The processes of a rollout's providers. Unlike :mod:`.clients`, they send a request only once during an outage."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import threading

@@ -3,8 +3,6 @@
 The expectations state "Writes during an outage" in ``docs/reference/agents.md``, and share no code with the daemon.
 """
 
-from __future__ import annotations
-
 import enum
 import itertools
 import random

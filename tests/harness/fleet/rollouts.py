@@ -1,7 +1,5 @@
 """Carry out a rollout (:mod:`.rollout_plan`) on a fleet, and check what the callers on each host get."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable, Iterator

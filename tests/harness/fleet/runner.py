@@ -1,7 +1,5 @@
 """Carry out a plan on three nodes and two edges from ``init`` and ``join``, and check them against the model."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import itertools

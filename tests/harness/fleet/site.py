@@ -4,8 +4,6 @@ Each host has its own name, boot ID, wall clock and disk. The daemons run with t
 wrote, so they use TLS and require tokens.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -1,7 +1,5 @@
 """What an operator must see during a lasting fault, and after it."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Read what each host shows through each interface, and compare it with the model."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import threading

@@ -4,8 +4,6 @@ No controller and no kubelet runs: tests write EndpointSlices themselves, and de
 Starting takes many seconds, so share one server per test file and give each test its own :meth:`ApiServer.namespace`.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import http.client

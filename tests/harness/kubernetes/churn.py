@@ -1,7 +1,5 @@
 """Make seeded random changes to Services and EndpointSlices, and compare DNS with what the API server holds."""
 
-from __future__ import annotations
-
 import itertools
 import random
 import time

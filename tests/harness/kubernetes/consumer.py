@@ -1,7 +1,5 @@
 """A model of the programs that read EndpointSlices."""
 
-from __future__ import annotations
-
 from typing import Any
 
 Json = dict[str, Any]

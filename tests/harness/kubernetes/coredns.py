@@ -1,7 +1,5 @@
 """Run CoreDNS as a cluster's DNS server, with the block from ``deploy/kubernetes/Corefile``."""
 
-from __future__ import annotations
-
 import contextlib
 import subprocess
 from collections.abc import Iterator

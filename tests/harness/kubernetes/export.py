@@ -1,7 +1,5 @@
 """What the tests of the export need in Kubernetes: its role, the CRDs of the routes, kube-proxy and a gateway."""
 
-from __future__ import annotations
-
 import contextlib
 import subprocess
 from collections.abc import Iterator

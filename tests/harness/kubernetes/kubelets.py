@@ -5,8 +5,6 @@ units on the first. Pods have no cgroup limits, and each host starts with one lo
 a fourth host builds the Dockerfile, and the others import the result under the name that the manifests have.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

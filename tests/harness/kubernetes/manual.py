@@ -1,7 +1,5 @@
 """The steps of docs/deploy/kubernetes.md that the chart and the plain manifests share, and checks of the result."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """A cluster CA that issues certificates for the API server and its users."""
 
-from __future__ import annotations
-
 import datetime
 import ipaddress
 from collections.abc import Sequence

@@ -5,8 +5,6 @@ file system and no capabilities. It runs from the checkout instead of the image,
 other users may be unable to read the checkout.
 """
 
-from __future__ import annotations
-
 import base64
 import os
 import re

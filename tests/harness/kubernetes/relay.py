@@ -1,7 +1,5 @@
 """A relay like ``kubectl proxy`` that records watches and their bookmarks."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

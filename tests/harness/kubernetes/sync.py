@@ -1,7 +1,5 @@
 """Run ``discovery sync`` as a process."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Mapping

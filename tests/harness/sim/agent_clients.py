@@ -1,7 +1,5 @@
 """The application of one entry and its operators in virtual time. They behave as in :mod:`harness.fleet.clients`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple

@@ -16,8 +16,6 @@ checked against :mod:`harness.fleet.model`:
 This command reproduces a seed exactly on the same commit. ``--verbose`` prints its journal with the agents' logs.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import hashlib

@@ -3,20 +3,16 @@
 Some writers retry with an Idempotency-Key until the write is acknowledged. Some of those repeat it again much later.
 """
 
-from __future__ import annotations
-
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from discovery.base.command import Idempotency, Put, Register, Written, encode
 from discovery.base.model import Instance
 from harness.sim.invariants import Violation
-
-if TYPE_CHECKING:
-    from discovery.cluster.store import Store
-    from harness.sim.invariants import Invariants
-    from harness.sim.network import World
-    from harness.sim.node import SimNode
+lazy from discovery.cluster.store import Store
+lazy from harness.sim.invariants import Invariants
+lazy from harness.sim.network import World
+lazy from harness.sim.node import SimNode
 
 _HOLDERS = 6
 

@@ -1,7 +1,5 @@
 """What surrounds a container process in the simulator: an engine, a kernel, and processes that die or freeze."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -11,8 +11,6 @@ fails or hangs, and the disk is full. A run is shorter than the quarantine, and 
 - After the faults, each container is registered, has both addresses, and neither side reports a problem.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import itertools

@@ -8,8 +8,6 @@ The disk can be full, in which case an append writes part of its data and fails.
 blocks reach the medium, but the kernel marks all of them clean, so the next sync succeeds without writing the rest.
 """
 
-from __future__ import annotations
-
 import errno
 import random
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """An asyncio event loop in virtual time, so that the simulator can run the daemon's coroutines unchanged."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

@@ -4,19 +4,15 @@ Each fault chooses its target, severity and duration from its own seed, and undo
 therefore be omitted without changing the others, which :mod:`harness.sim.shrink` relies on.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Container, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
 from harness.sim.network import NORMAL_LATENCY, LatencyProfile
-
-if TYPE_CHECKING:
-    from harness.sim.node import SimNode
-    from harness.sim.runner import Simulation
+lazy from harness.sim.node import SimNode
+lazy from harness.sim.runner import Simulation
 
 Weights = tuple[tuple[str, int], ...]
 

@@ -1,7 +1,5 @@
 """The host detectors of a cluster's nodes on a simulated network, in virtual time. Raft is reduced to a set."""
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import random

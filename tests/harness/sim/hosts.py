@@ -4,8 +4,6 @@ They run the real HTTP API, authorizer, feed client, forwarder, registration loo
 reconciler. Only the sockets, the files, the probes and the DNS workers are simulated.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import uuid

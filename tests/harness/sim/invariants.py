@@ -18,12 +18,10 @@ They follow from ``docs/guarantees.md``:
   count as one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from itertools import combinations
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from discovery.base.command import Checkpoint, Evict, Meta, Written
 from discovery.base.errors import NotApplied
@@ -38,13 +36,11 @@ from harness.sim.store_invariants import (
     StrongReads,
     Violation,
 )
-
-if TYPE_CHECKING:
-    from discovery.base.command import Envelope
-    from discovery.cluster.raft.protocol.types import Output
-    from discovery.cluster.store import Outcome, Store
-    from harness.sim.network import Network, World
-    from harness.sim.node import SimNode
+lazy from discovery.base.command import Envelope
+lazy from discovery.cluster.raft.protocol.types import Output
+lazy from discovery.cluster.store import Outcome, Store
+lazy from harness.sim.network import Network, World
+lazy from harness.sim.node import SimNode
 
 __all__ = ["LIVENESS_S", "Invariants", "Violation", "is_working_leader"]
 

@@ -7,8 +7,6 @@ This module imitates what the daemon does outside the engine. An empty node adop
 *applied*, members exchange their applied configurations, and the identity file is updated with a delay.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import sys

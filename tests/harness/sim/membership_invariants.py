@@ -4,8 +4,6 @@ An acknowledged membership change is in every node's log from its index on, and 
 in time while the leader has a quorum of the current voters. A connected quorum has a leader.
 """
 
-from __future__ import annotations
-
 from itertools import combinations
 from typing import Final
 

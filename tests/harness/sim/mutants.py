@@ -3,8 +3,6 @@
 Hazard numbers refer to ``docs/internals/raft.md``.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Hashable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext, suppress

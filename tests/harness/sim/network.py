@@ -6,8 +6,6 @@ one engine pass sends to one peer arrive as one chunk, as on a real network, so 
 them.
 """
 
-from __future__ import annotations
-
 import heapq
 import random
 from collections.abc import Callable, Hashable, Iterable

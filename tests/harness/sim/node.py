@@ -1,7 +1,5 @@
 """A node in virtual time: the real engine, log, snapshots and registry on a simulated disk and network."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Awaitable, Callable, Hashable
 from functools import partial

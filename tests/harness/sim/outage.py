@@ -1,7 +1,5 @@
 """Applications that start, move and stop while their host cannot write, and what every interface must then show."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import Any, Final

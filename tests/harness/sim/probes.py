@@ -1,9 +1,6 @@
 """Subclasses that report what the production registry does to the simulator's invariants. They decide nothing."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING
 
 from discovery.base.command import Envelope, Meta, decode
 from discovery.base.model import ChangeSet
@@ -13,9 +10,7 @@ from discovery.cluster.raft.protocol.types import Role
 from discovery.cluster.registry.service import Registry
 from discovery.cluster.store import Outcome, Store
 from discovery.cluster.store.tables.leases import LeaseRecord
-
-if TYPE_CHECKING:
-    from harness.sim.node import SimNode
+lazy from harness.sim.node import SimNode
 
 
 class ProbedRegistry(Registry):

@@ -1,12 +1,10 @@
 """The registry's interface to Raft in the simulator: the real engine, timeouts and RPC layer on a simulated network."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from discovery.base import limits
 from discovery.base.errors import InvalidInput, NotApplied, OutcomeUnknown, Unavailable
@@ -16,9 +14,7 @@ from discovery.cluster.raft.protocol.messages import AppRequest, AppResponse
 from discovery.cluster.raft.protocol.types import RaftSettings, RaftStatus
 from discovery.cluster.raft.transport.rpc import Handler, Rpc
 from harness.sim.store_invariants import Violation
-
-if TYPE_CHECKING:
-    from harness.sim.node import SimNode
+lazy from harness.sim.node import SimNode
 
 
 class SimRaft:

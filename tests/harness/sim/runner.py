@@ -6,8 +6,6 @@ seed is rerun with fewer faults until none can be removed. The remaining faults 
 replays them.
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import sys

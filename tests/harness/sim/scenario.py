@@ -1,7 +1,5 @@
 """The starting point for scripted simulations, which stage one situation instead of injecting random faults."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from discovery.base.command import Register, Written, encode

@@ -1,7 +1,5 @@
 """Single components in virtual time, for scenarios that a test scripts step by step."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any, NamedTuple

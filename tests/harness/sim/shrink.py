@@ -3,8 +3,6 @@
 Removing a fault changes the rest of the run, so the result shows only that the remaining faults are sufficient.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final
 

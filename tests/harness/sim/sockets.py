@@ -4,8 +4,6 @@ Data that meets a blocked direction is retransmitted until it passes. A client t
 it has not delivered, as the sockets of an edge do. The "kernel" of a paused process keeps accepting and receiving.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Mapping

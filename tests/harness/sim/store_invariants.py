@@ -5,22 +5,18 @@ They also check that the feed has no gaps, duplicates or reordering, that strong
 that leases expire in time.
 """
 
-from __future__ import annotations
-
 import zlib
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 
 from discovery.base.command import Failure, Written
 from discovery.base.errors import Compacted, Unavailable
-
-if TYPE_CHECKING:
-    from discovery.base.command import Meta
-    from discovery.base.model import ChangeSet
-    from discovery.cluster.store import Outcome, Store
-    from harness.sim.network import Network
-    from harness.sim.node import SimNode
+lazy from discovery.base.command import Meta
+lazy from discovery.base.model import ChangeSet
+lazy from discovery.cluster.store import Outcome, Store
+lazy from harness.sim.network import Network
+lazy from harness.sim.node import SimNode
 
 DIGEST_EVERY: Final = 64
 """A digest costs much more than a command, so states are compared only before every Nth entry."""

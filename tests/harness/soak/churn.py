@@ -3,8 +3,6 @@
 A *round* is one client with its own loopback address. It runs every scenario against one node or edge.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ipaddress

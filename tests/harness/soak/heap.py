@@ -4,8 +4,6 @@ Its resident memory swings by several MiB under a steady load, because the large
 heap. That would hide a small leak.
 """
 
-from __future__ import annotations
-
 import ctypes
 import random
 import sys

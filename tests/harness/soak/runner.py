@@ -1,7 +1,5 @@
 """Run the soak test: ``python -m harness.soak.runner``. ``docs/internals/testing.md`` describes it."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -1,7 +1,5 @@
 """Decide whether a series of samples has leveled off. No I/O."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Sequence
 from typing import Final, NamedTuple

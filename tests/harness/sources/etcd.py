@@ -1,7 +1,5 @@
 """Real etcd members on loopback, with backup and restore."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import subprocess

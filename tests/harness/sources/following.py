@@ -1,7 +1,5 @@
 """Run an adapter in this process, or a sync as a program."""
 
-from __future__ import annotations
-
 import contextlib
 import subprocess
 import threading

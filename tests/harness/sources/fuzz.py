@@ -1,7 +1,5 @@
 """Damage a JSON record in the ways that a faulty writer might."""
 
-from __future__ import annotations
-
 import json
 import random
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """A single ZooKeeper server on loopback, and applications that register there with Curator."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import subprocess

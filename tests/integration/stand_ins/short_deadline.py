@@ -1,7 +1,5 @@
 """Run ``discovery`` (the first argument) with a short liveness deadline."""
 
-from __future__ import annotations
-
 import sys
 
 from discovery import cli

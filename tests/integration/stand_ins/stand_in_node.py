@@ -1,7 +1,5 @@
 """A fake node process. It sends the control messages that MODE selects, and records what happens to it in NOTES."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

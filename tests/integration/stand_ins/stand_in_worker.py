@@ -1,7 +1,5 @@
 """A fake DNS worker. It records its arguments in NOTES and sleeps."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -1,7 +1,5 @@
 """Run the real supervisor with fake children. The argument is the HTTP listen address."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import sys

@@ -1,7 +1,5 @@
 """The API enforces the permissions that docs/reference/permissions.md lists for each route."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from typing import Any, Final

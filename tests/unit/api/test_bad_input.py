@@ -1,7 +1,5 @@
 """Invalid input changes nothing and gets a 4xx problem that names the field and the rule."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Active checks through both APIs: registration, secrets, and the results that edges send."""
 
-from __future__ import annotations
-
 import base64
 
 import msgspec

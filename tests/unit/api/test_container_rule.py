@@ -1,7 +1,5 @@
 """The rule ``register:containers:NAMESPACE`` lets an edge write the containers of its own host, and nothing else."""
 
-from __future__ import annotations
-
 import pytest
 
 from discovery.base import feature_levels

@@ -1,7 +1,5 @@
 """The token of an edge, its vouchers, and the settings ``edge_keys`` and ``check_targets``."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 

@@ -1,7 +1,5 @@
 """The marks that count for the callers on a host, and the writes that must leave marks alone."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """What the callers on a host see while it is cut off, through every interface."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Prepared queries and service settings are refused only on current state."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """An agent's record, its reconciler and the API together, with a clock that the test advances."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import AsyncIterator

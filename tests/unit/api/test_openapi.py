@@ -1,7 +1,5 @@
 """The OpenAPI document matches the route table and the request parsers."""
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Any

@@ -1,7 +1,5 @@
 """Many readers at once: bounded work per loop iteration, shared responses, load shedding and large bodies."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json
@@ -33,11 +31,11 @@ FORMATTERS = {  # the function that each read calls once per instance
     "/api/v1/events?limit=3{:02}": "api.schema.views.event",
     "/api/v1/sd/prometheus?index={}": "api.handlers.prometheus_targets._labels",
     f"{ENVOY}?{{}}": "api.envoy.endpoints.resources._endpoint",
-    f"{HEALTH}?passing&near={{}}": "consul.reader.CatalogReader._entry",
-    "/v1/health/state/any?near={}": "consul.reader.CatalogReader._entry",
-    "/v1/catalog/service/web?near={}": "consul.reader.CatalogReader._entry",
-    "/v1/catalog/services?near={}": "consul.reader.CatalogReader._entry",
-    "/v1/query/web/execute?near={}": "consul.reader.CatalogReader._entry",
+    f"{HEALTH}?passing&near={{}}": "cluster.catalog.reader.CatalogReader._entry",
+    "/v1/health/state/any?near={}": "cluster.catalog.reader.CatalogReader._entry",
+    "/v1/catalog/service/web?near={}": "cluster.catalog.reader.CatalogReader._entry",
+    "/v1/catalog/services?near={}": "cluster.catalog.reader.CatalogReader._entry",
+    "/v1/query/web/execute?near={}": "cluster.catalog.reader.CatalogReader._entry",
 }
 
 
@@ -183,13 +181,13 @@ async def test_scan_that_skips_every_instance_still_pauses(client: Any, registry
     await client.add_edge("e1", "10.0.0.7")
     for number in range(INSTANCES):  # entries of another host
         await store_service(registry, ID=f"web-{number}", Address="10.0.0.7")
-    with calls_per_iteration("consul.reader.CatalogReader._entry") as calls:
+    with calls_per_iteration("cluster.catalog.reader.CatalogReader._entry") as calls:
         assert (await client.request("GET", path)).json == {}
     assert max(calls.values()) < INSTANCES / 2
 
 
 async def test_agent_health_that_skips_every_instance_still_pauses(client: Any, web: None) -> None:
-    with calls_per_iteration("consul.reader.CatalogReader._entry") as calls:
+    with calls_per_iteration("cluster.catalog.reader.CatalogReader._entry") as calls:
         assert (await client.request("GET", "/v1/agent/health/service/name/web")).status == 404
     assert max(calls.values()) < INSTANCES / 2
 
@@ -208,7 +206,7 @@ async def test_all_apis_share_one_budget(client: Any, web: None, connect: Any) -
     ("path", "function", "calls_per_response"),
     [
         (f"{NATIVE}?limit=1{{:03}}", "api.schema.views.instance", 2),
-        (f"{HEALTH}?near={{}}", "api.consul.catalog.json_array", 1),
+        (f"{HEALTH}?near={{}}", "integrations.consul.api.catalog.json_array", 1),
     ],
 )
 async def test_woken_blocking_queries_stay_within_the_budget(
@@ -269,7 +267,7 @@ async def test_long_changed_filtered_or_strong_list_is_queued_at_a_follower(
     ("path", "function"),
     [
         (NATIVE, "api.request.list_cache.CachedList.render"),
-        (HEALTH, "api.consul.protocol.request.ConsulRequest.respond_encoded"),
+        (HEALTH, "integrations.consul.protocol.request.ConsulRequest.respond_encoded"),
     ],
 )
 async def test_few_pipelined_reads_skip_the_queue_in_one_iteration(
@@ -467,7 +465,7 @@ async def test_client_that_disconnects_while_queued_does_not_start_blocking(clie
 async def test_node_list_is_decoded_over_several_iterations(client: Any, path: str) -> None:
     for number in range(100):
         await client.request("PUT", "/v1/catalog/register", {"Node": f"host-{number}", "Address": "10.0.0.7"})
-    with calls_per_iteration("consul.reader.read") as calls:
+    with calls_per_iteration("cluster.catalog.reader.read") as calls:
         assert (await client.request("GET", path)).status == 200
     assert max(calls.values()) < 50
 
@@ -477,7 +475,7 @@ async def test_key_list_is_built_over_several_iterations_from_one_state(client: 
     for number in range(300):
         await registry.write(Put(f"consul/kv/{number}/a-%25", b""))
     request = ("PUT", "/v1/txn", [{"KV": {"Verb": "get-tree"}}]) if query == "txn" else ("GET", f"/v1/kv/?{query}")
-    with calls_per_iteration("reserved_keys.consul_names.kv_name") as calls:
+    with calls_per_iteration("base.reserved_keys.catalog_names.kv_name") as calls:
         reading = asyncio.create_task(client.request(*request))
         await until(lambda: calls or reading.done())
         await registry.write(Put("consul/kv/later", b""))

@@ -1,7 +1,5 @@
 """The static files of the web UI: public, always revalidated, and without external resources."""
 
-from __future__ import annotations
-
 import re
 import sys
 from pathlib import Path

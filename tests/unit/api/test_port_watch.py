@@ -1,7 +1,5 @@
 """An agent that watches a real socket, with a registry in memory."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import socket
@@ -219,9 +217,9 @@ async def test_registration_and_rounds_do_not_visit_the_other_instances(site):
         await register("new")
         await site.rounds(2)
 
-    assert calls["agent/closed_ports.py endpoints_of"] == 1
-    assert calls["agent/closed_ports.py _Watched.is_closed"] == 0
-    assert calls["store/store.py Store.host_instances"] == 0
+    assert calls["host/agent/closed_ports.py endpoints_of"] == 1
+    assert calls["host/agent/closed_ports.py _Watched.is_closed"] == 0
+    assert calls["cluster/store/store.py Store.host_instances"] == 0
 
 
 async def test_new_edition_of_the_view_does_not_visit_the_other_instances(site):
@@ -233,5 +231,5 @@ async def test_new_edition_of_the_view_does_not_visit_the_other_instances(site):
         site.host.view.show({declared.location: declared})
         await site.rounds(2)
 
-    assert calls["agent/closed_ports.py endpoints_of"] == 1
-    assert calls["store/store.py Store.layered"] == 0
+    assert calls["host/agent/closed_ports.py endpoints_of"] == 1
+    assert calls["cluster/store/store.py Store.layered"] == 0

@@ -1,7 +1,5 @@
 """An agent restores an entry only with a proof of its client's token, and only while that token is valid."""
 
-from __future__ import annotations
-
 import gc
 import json
 from pathlib import Path

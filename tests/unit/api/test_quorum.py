@@ -1,7 +1,5 @@
 """Consistent reads stop waiting when the quorum is lost, and only then."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

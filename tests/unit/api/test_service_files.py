@@ -1,7 +1,5 @@
 """An agent applies its service files to a real registry, through reloads and restarts."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

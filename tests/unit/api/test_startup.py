@@ -1,7 +1,5 @@
 """A node without the cluster's state never responds from its empty store."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

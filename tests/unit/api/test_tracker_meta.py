@@ -1,7 +1,5 @@
 """Only a host's tracker may give an instance a cluster address, whichever API registers it."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

@@ -105,7 +105,7 @@ async def test_only_a_changed_entry_is_compared_again(registry, lost):
     with counting() as calls:
         view.show(lost | {first: None})
 
-    assert calls["agent/view.py _difference"] == 1
+    assert calls["host/agent/view.py _difference"] == 1
     del editions[first[:2]]
     assert view.editions == editions
 
@@ -116,7 +116,7 @@ async def test_only_a_changed_instance_of_the_store_is_compared_again(registry, 
     with counting() as calls:
         HostView.of(registry).show(lost.copy())
 
-    assert calls["agent/view.py _difference"] == 1
+    assert calls["host/agent/view.py _difference"] == 1
 
 
 async def test_read_of_one_service_builds_no_other(client, lost):
@@ -124,7 +124,7 @@ async def test_read_of_one_service_builds_no_other(client, lost):
         response = await client.request("GET", f"/v1/health/service/{IDS[0]}")
 
     assert [row["Service"]["ID"] for row in response.json] == [IDS[0]]
-    assert calls["store/tables/catalog.py Catalog.put_instance"] == 1
+    assert calls["cluster/store/tables/catalog.py Catalog.put_instance"] == 1
 
     response = await client.request("GET", "/v1/catalog/services")
     assert response.json.keys() >= set(IDS)

@@ -1,7 +1,5 @@
 """The conditions of a host, from the components that raise them to the API, the metric and ``status``."""
 
-from __future__ import annotations
-
 import logging
 
 from hypothesis import given

@@ -1,7 +1,5 @@
 """The table of service settings agrees with the stored records, the API's types and the command."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

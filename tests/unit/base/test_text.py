@@ -1,7 +1,5 @@
 """Formatting and escaping text for terminals and logs."""
 
-from __future__ import annotations
-
 import pytest
 
 from discovery.base.text import brief, counted, printable

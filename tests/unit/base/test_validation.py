@@ -1,7 +1,5 @@
 """Validation of names, addresses, ports, keys and TTLs."""
 
-from __future__ import annotations
-
 import ipaddress
 
 import pytest

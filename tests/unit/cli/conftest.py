@@ -1,7 +1,5 @@
 """A fixture that connects the command line to a fake HTTP server."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

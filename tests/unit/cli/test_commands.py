@@ -1,7 +1,5 @@
 """Every client command: the request it sends and what it prints."""
 
-from __future__ import annotations
-
 import io
 import json
 import sys

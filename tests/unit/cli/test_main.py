@@ -1,7 +1,5 @@
 """The entry point: errors that occur outside any command."""
 
-from __future__ import annotations
-
 import os
 import select
 import signal

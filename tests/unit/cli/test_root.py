@@ -1,7 +1,5 @@
 """The top-level command group imports only the command that runs."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

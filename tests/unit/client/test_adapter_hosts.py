@@ -1,7 +1,5 @@
 """Which hosts of URLs are services."""
 
-from __future__ import annotations
-
 import pytest
 
 from discovery.client import InvalidArgument

@@ -1,7 +1,5 @@
 """The async API client's failover between servers that refuse connections, hang or return errors."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import ssl

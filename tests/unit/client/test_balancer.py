@@ -1,7 +1,5 @@
 """Which instances the attempts of a call go to."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from types import SimpleNamespace

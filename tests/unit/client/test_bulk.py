@@ -1,7 +1,5 @@
 """Bulk requests stay within the server's limits, and the library checks their items."""
 
-from __future__ import annotations
-
 import itertools
 import json
 from typing import Any

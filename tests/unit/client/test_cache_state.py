@@ -1,7 +1,5 @@
 """The requests of a cache and of single calls, for services with and without failover."""
 
-from __future__ import annotations
-
 import json
 import math
 from typing import Any

@@ -1,7 +1,5 @@
 """The blocking HTTP client: URLs, keep-alive, failover, idempotency keys, tokens and TLS errors."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Picking an instance, and default instance ids."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

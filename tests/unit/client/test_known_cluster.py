@@ -1,7 +1,5 @@
 """A host's CA file and its record of the members follow the cluster, through a daemon or through its clients."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import os

@@ -1,7 +1,5 @@
 """Every long-running user of the API outlives all the nodes that it was configured with."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import inspect

@@ -1,7 +1,5 @@
 """A process that stops during an outage must tell its host's agent before it runs out of time."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 

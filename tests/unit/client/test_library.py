@@ -1,7 +1,5 @@
 """Both public clients against stub servers: settings, errors, retries, caches and imports."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import json
@@ -343,32 +341,33 @@ def test_client_needs_no_unix_or_server_module_and_deregisters_at_exit(server: A
     assert {name for name in modules if name.startswith("discovery.") and not name.startswith("discovery.client")} == {
         f"discovery.{name}"
         for name in (
-            "access",
-            "access.trust",
-            "limits",
-            "naming",
-            "naming.sites",
-            "retry",
-            "retry.backoff",
-            "retry.server_list",
-            "security",
-            "security.client_tls",
-            "security.node_only",
-            "security.pem_files",
-            "syntax",
-            "syntax.inputs",
-            "system",
-            "system.atomic_file",
-            "system.host",
-            "system.proc_sockets",
-            "system.syscalls",
-            "system.user_files",
-            "text",
-            "traffic",
-            "traffic.health",
-            "traffic.reach",
-            "traffic.removals",
-            "traffic.selection",
+            "base",
+            "base.access",
+            "base.access.trust",
+            "base.credentials",
+            "base.credentials.client_tls",
+            "base.credentials.node_only",
+            "base.credentials.pem_files",
+            "base.limits",
+            "base.naming",
+            "base.naming.sites",
+            "base.retry",
+            "base.retry.backoff",
+            "base.retry.server_list",
+            "base.syntax",
+            "base.syntax.inputs",
+            "base.system",
+            "base.system.atomic_file",
+            "base.system.host",
+            "base.system.proc_sockets",
+            "base.system.syscalls",
+            "base.system.user_files",
+            "base.text",
+            "base.traffic",
+            "base.traffic.health",
+            "base.traffic.reach",
+            "base.traffic.removals",
+            "base.traffic.selection",
         )
     }
     assert not {"aiohttp", "asyncio", "click", "cryptography", "msgspec", "pysyncobj"} & set(modules)

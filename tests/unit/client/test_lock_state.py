@@ -1,7 +1,5 @@
 """Lock logic in a seeded simulation with lost requests, lost responses, delays and pauses."""
 
-from __future__ import annotations
-
 import base64
 import heapq
 import itertools

@@ -1,7 +1,5 @@
 """A login with a JWT, through both transports, against scripted responses."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """The client profile, and the precedence of connection settings."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Both clients behave as ordinary libraries do: in their values, callbacks, background failures and closing."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import dataclasses

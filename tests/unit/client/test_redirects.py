@@ -1,7 +1,5 @@
 """No client follows a redirect, which could send its token to another server or in plain text."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ssl

@@ -1,7 +1,5 @@
 """The registration state machine and its keep-alive thread, against servers that fail or lose the instance."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections import deque

@@ -1,7 +1,5 @@
 """The selection policy in the client library: shares, filters and the results that a state remembers."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from typing import Any

@@ -1,7 +1,5 @@
 """SIGTERM in a process that has registered. ``test_python_client_examples.py`` covers the real servers."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

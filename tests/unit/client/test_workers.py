@@ -1,7 +1,5 @@
 """Workers that share a registration, against the real API in virtual time, with their requests interleaved."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import random

@@ -1,7 +1,5 @@
 """The two codecs of decision 035: the query path's encoder agrees with dnslib, and dnslib never gets unsafe input."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 import struct

@@ -4,8 +4,6 @@ A packet that produces a new kind of response (RCODE, flags, counts, code path) 
 get past the first checks. The catalog changes during the run. The seed corpus is ``packets.txt``.
 """
 
-from __future__ import annotations
-
 import random
 import struct
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A worker's command line, and the CPU cost of a change."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """No main path gets clearly more expensive unnoticed. See docs/internals/benchmarks.md for what is counted."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

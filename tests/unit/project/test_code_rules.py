@@ -1,7 +1,5 @@
 """Rules for the code that ruff, mypy and import-linter cannot check."""
 
-from __future__ import annotations
-
 import ast
 import os
 import re

@@ -1,7 +1,5 @@
 """The deployment files agree with the code and the manual: Dockerfile, compose.yaml, quadlet and units."""
 
-from __future__ import annotations
-
 import configparser
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Every guide has a system test that runs its examples on a cluster from ``discovery init``."""
 
-from __future__ import annotations
-
 import functools
 import re
 

@@ -4,8 +4,6 @@ The counted modules are ours and those that ours import by name. They depend nei
 those of the libraries. After an intended rise, run this file as a script to record them again.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """This tree still has the interfaces of the last release, as ``tests/data/interfaces/`` lists them."""
 
-from __future__ import annotations
-
 import pkgutil
 import re
 from functools import cache

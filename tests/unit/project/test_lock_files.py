@@ -1,7 +1,5 @@
 """The lock files in ``requirements/``."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 

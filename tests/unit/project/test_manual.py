@@ -1,7 +1,5 @@
 """The manual matches the code: limits, metrics, log messages, routes, packages and links."""
 
-from __future__ import annotations
-
 import ast
 import re
 from functools import cache

@@ -1,7 +1,5 @@
 """The alert rules and the dashboard, checked with promtool against healthy and failing clusters."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """The work of a read follows its result, not the size of the registry. See docs/internals/benchmarks.md."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The source serves today's programs. Only the store and the stored formats know earlier releases and levels."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """The targets divide the tests among them, and the long ones resume where they stopped."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import subprocess

@@ -1,7 +1,5 @@
 """The status of a child that is being restarted."""
 
-from __future__ import annotations
-
 import subprocess
 from types import SimpleNamespace
 from typing import cast

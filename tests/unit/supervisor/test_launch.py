@@ -1,7 +1,5 @@
 """The children's command lines and inherited descriptors, and the ready line."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

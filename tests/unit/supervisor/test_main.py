@@ -1,7 +1,5 @@
 """The supervisor's decisions on which child to start or stop, and when, tested with fake processes."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import signal

@@ -1,7 +1,5 @@
 """A daemon below the floor is refused by a new child, by ``discovery upgrade`` and by the Debian package."""
 
-from __future__ import annotations
-
 import os
 import runpy
 import shutil

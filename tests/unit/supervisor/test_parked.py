@@ -1,7 +1,5 @@
 """The DNS sockets that wait in systemd during a restart. tests/drills/test_debian_names.py uses the real systemd."""
 
-from __future__ import annotations
-
 import os
 import socket
 

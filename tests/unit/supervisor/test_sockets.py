@@ -1,7 +1,5 @@
 """The supervisor's listening sockets, and its bind errors."""
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

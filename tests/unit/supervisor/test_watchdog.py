@@ -1,7 +1,5 @@
 """The watchdog: which children it kills, and when it pings the service manager."""
 
-from __future__ import annotations
-
 import signal
 from types import SimpleNamespace
 from typing import cast

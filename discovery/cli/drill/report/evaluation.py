@@ -6,8 +6,6 @@ on a busy or distant cluster is not a benchmark. The flags of ``discovery drill`
 "Lateness", as in the flag and the JSON key, is the eviction delay: how long an instance stays in DNS after its TTL.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from statistics import median

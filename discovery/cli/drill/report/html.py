@@ -4,8 +4,6 @@ All text from the cluster or the operator is escaped here. The Content-Security-
 is missed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from html import escape
 from typing import Final

@@ -1,7 +1,5 @@
 """What happens to the real instances and sessions of a cluster during a drill. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final

@@ -4,8 +4,6 @@ The field names of these classes are the keys of the JSON report, except for tho
 change.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field

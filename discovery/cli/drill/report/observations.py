@@ -3,8 +3,6 @@
 All times come from the drill's own monotonic clock. They are never compared with a node's clock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import dropwhile, pairwise

@@ -4,8 +4,6 @@ Colors are CSS classes, so the page's style sheet provides the light and dark th
 indication.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from html import escape
 from itertools import groupby

@@ -1,7 +1,5 @@
 """Render a report as plain text for a terminal. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import groupby
 

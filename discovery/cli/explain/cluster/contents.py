@@ -1,7 +1,5 @@
 """Rules about what the registry holds: its syncs, quotas and eviction brakes. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

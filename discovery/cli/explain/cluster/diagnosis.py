@@ -4,8 +4,6 @@ Each rule inspects all reports and yields findings; :data:`RULES` gives the orde
 needs action now, and *advice* can wait. A remedy must be usable without the manual, which may not be installed.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final

@@ -3,8 +3,6 @@
 A node's ``history`` is the id of its sequence of revisions; it is empty until the cluster is bootstrapped.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, Literal
 

@@ -1,7 +1,5 @@
 """Rules about hosts: their name servers, conditions and edges, and the calls between them. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any
 

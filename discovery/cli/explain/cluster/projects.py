@@ -1,7 +1,5 @@
 """Rules about the hosts of Compose projects, and the copies of their services. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Rules about the members: whether they have a leader, are reachable and ready, and can lose one more. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 

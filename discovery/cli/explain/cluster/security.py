@@ -1,7 +1,5 @@
 """Rules about certificates, tokens and their rotations. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any, Final, Literal

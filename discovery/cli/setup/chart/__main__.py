@@ -3,8 +3,6 @@
 Its arguments are the API path of the ConfigMap with its settings, the ID of the node, and its host names.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import signal

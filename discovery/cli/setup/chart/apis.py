@@ -1,7 +1,5 @@
 """Requests to the Kubernetes API server and to the nodes, and the handling of their failures."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Write a new volume's certificates, and keep the chart's CA objects, tokens and issuer current."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

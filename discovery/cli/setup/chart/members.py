@@ -4,8 +4,6 @@ The empty pod asks for itself, because a rolling update reaches the leader's pod
 The leader decides, by the rule of :mod:`discovery.cluster.raft.protocol.admission`.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Collection, Iterator, Sequence
 from typing import Final

@@ -6,8 +6,6 @@ to start empty, on the volume of one pod. The cluster's first state is then the 
 the pod's container ``setup`` shares it with the others.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Compare the traffic that this host needs with the rules of its active firewalls."""
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Callable, Iterable, Mapping, Sequence

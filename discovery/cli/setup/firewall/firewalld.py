@@ -4,8 +4,6 @@ Each rule is added to the running and to the permanent configuration. A reload w
 discards the running rules of the operator and of Podman.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Callable, Iterator

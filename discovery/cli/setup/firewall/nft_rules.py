@@ -3,8 +3,6 @@
 A rule that tests anything unknown counts as not matching. At worst, the operator then gets a rule that was not needed.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from dataclasses import dataclass, replace
 from ipaddress import IPv4Address, IPv6Address, ip_address

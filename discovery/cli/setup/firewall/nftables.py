@@ -4,8 +4,6 @@ A packet must pass every base chain of its hook, so a table of ours could not ad
 rule, which is also appended to the file of nftables.service. Reloading that file would flush the engines' rules.
 """
 
-from __future__ import annotations
-
 import glob
 import json
 import re

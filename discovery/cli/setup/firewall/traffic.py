@@ -3,8 +3,6 @@
 docs/deploy/hosts.md describes the same traffic for operators.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_network

@@ -1,7 +1,5 @@
 """The commands for ufw."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Call systemd's services and NetworkManager through ``busctl``, which prints JSON."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 from typing import Any, Final

@@ -4,8 +4,6 @@ The daemon becomes the global name server of systemd-resolved. Global servers al
 and the daemon would forward those back. The usual links therefore get the routing domain ``~.``, which claims them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from ipaddress import ip_address

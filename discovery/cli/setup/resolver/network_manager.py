@@ -4,8 +4,6 @@ The saved profile and the running device are changed separately. ``nmcli device 
 would remove the addresses and routes of other programs, and the former would apply a user's pending changes too.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from discovery.cli.setup import programs

@@ -4,8 +4,6 @@ A drop-in keeps the domain after a reboot, and ``resolvectl`` applies it now. ``
 addresses and routes of other programs.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from pathlib import Path

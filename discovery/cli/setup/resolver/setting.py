@@ -1,7 +1,5 @@
 """Name the command that this host's resolver still needs, and carry it out for ``setup-resolver``."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Read the state of this host's resolver."""
 
-from __future__ import annotations
-
 import socket
 from ipaddress import ip_address
 from pathlib import Path

@@ -6,8 +6,6 @@ network that the operator allows. Some ranges can never be allowed, because serv
 reach them. Loopback is reserved for clients that could connect to it themselves.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Callable, Iterable
 from typing import Final

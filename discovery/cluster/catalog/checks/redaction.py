@@ -4,8 +4,6 @@ The query string, the header values and the body of an HTTP check often hold cre
 needs them, so they are in the store, in backups and in the feed of edges. No other response contains them.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The values that the check engine exchanges with the APIs, and that edges send to nodes. No I/O."""
 
-from __future__ import annotations
-
 from typing import Final, Literal
 
 import msgspec

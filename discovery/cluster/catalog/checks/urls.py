@@ -1,7 +1,5 @@
 """Convert between URLs and the fields of an HTTP check. No I/O."""
 
-from __future__ import annotations
-
 import ipaddress
 from typing import Final
 from urllib.parse import quote, urljoin, urlsplit

@@ -10,8 +10,6 @@ of the pass. An *incarnation* is the random id of a node's data directory. Hazar
 ``docs/internals/raft.md``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable
 from typing import Final
 

@@ -6,8 +6,6 @@ was current at the time of the *question*. A leader is current as of the last he
 Neither depends on the clock of another host.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Final
 

@@ -7,8 +7,6 @@ this node has them on disk. A crash loses nothing that this node has acknowledge
 A *pass* is one step of the engine, followed by at most one log sync. The log is *blocked* while it cannot be written.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from discovery.base.errors import DiskFull

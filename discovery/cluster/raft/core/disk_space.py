@@ -9,8 +9,6 @@ Three kinds of write need space:
 In all three cases the node does not lead, and it rejects writes from its clients.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

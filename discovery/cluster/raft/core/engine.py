@@ -19,8 +19,6 @@ confirms leadership (:mod:`.read_index`). A *token* is the caller's handle for a
 id of a node's data directory. Hazard numbers refer to ``docs/internals/raft.md``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Sequence
 from random import Random
 from typing import Any, Final

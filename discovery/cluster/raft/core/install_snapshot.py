@@ -8,8 +8,6 @@ A *pass* is one step of the engine, followed by at most one log sync. A *job* is
 thread. Hazard numbers refer to ``docs/internals/raft.md``.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from discovery.base.errors import REPLACE_MEMBER, CorruptData, DiskFull

@@ -7,8 +7,6 @@ A *pass* is one step of the engine, followed by at most one log sync. ``frozen.n
 of the pass. Hazard numbers refer to ``docs/internals/raft.md``.
 """
 
-from __future__ import annotations
-
 from discovery.cluster.raft.core.reverted_disk import RevertedDiskGuard
 from discovery.cluster.raft.core.syncobj import LEADER, Core
 from discovery.cluster.raft.core.syncobj_patch import frozen

@@ -12,8 +12,6 @@ A caller always learns whether its command was applied, was not applied, or has 
 Hazard numbers refer to ``docs/internals/raft.md``.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections import deque

@@ -7,8 +7,6 @@ round is in flight at a time, and it serves all waiters that arrived before it s
 A *token* is the caller's handle for a result.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable
 from itertools import chain
 from operator import itemgetter

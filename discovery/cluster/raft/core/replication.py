@@ -8,8 +8,6 @@ A *round* is a numbered heartbeat that confirms leadership (:mod:`.read_index`).
 without waiting for the leader's own log sync. Hazard numbers refer to ``docs/internals/raft.md``.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 import msgspec

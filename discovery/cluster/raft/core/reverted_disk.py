@@ -8,8 +8,6 @@ The node then takes no part in elections until it has caught up with a leader (:
 forgotten vote harmless: its log then has an entry of the current term, which no rival candidate of that term has.
 """
 
-from __future__ import annotations
-
 from discovery.cluster.raft.core.currency import Currency
 from discovery.cluster.raft.core.syncobj import FOLLOWER, Core
 from discovery.cluster.raft.core.syncobj_patch import frozen

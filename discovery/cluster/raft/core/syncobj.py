@@ -17,8 +17,6 @@ A *pass* is one step of the engine, followed by at most one log sync. ``outbox.e
 ``outbox.late`` after it. An *incarnation* is the random id of a node's data directory.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable
 from typing import Any, Final

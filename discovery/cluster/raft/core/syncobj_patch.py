@@ -7,8 +7,6 @@ simulation can choose it. Private names are used only in :mod:`.syncobj`.
 A *pass* is one step of the engine, followed by at most one log sync.
 """
 
-from __future__ import annotations
-
 import hashlib
 import random
 from pathlib import Path

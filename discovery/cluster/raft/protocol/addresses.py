@@ -1,7 +1,5 @@
 """Comparison of a member's stored Raft address with the one it advertises. No I/O."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address, ip_address
 

@@ -4,8 +4,6 @@ One entry both removes the member whose directory was lost and adds the empty on
 vote, and leaves no state in between that a new leader could mistake for a removal by an operator.
 """
 
-from __future__ import annotations
-
 from discovery.base.errors import Conflict
 from discovery.cluster.raft.protocol.configuration import Add, Admit, Configuration
 

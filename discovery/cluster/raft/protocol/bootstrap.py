@@ -10,8 +10,6 @@ A crash during bootstrap is harmless. A bootstrapped node announces its members,
 An *incarnation* is the random id of a node's data directory, and a node is *empty* until it belongs to a cluster.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping, Sequence
 from typing import Final, Literal

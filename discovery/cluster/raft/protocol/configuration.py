@@ -10,8 +10,6 @@ request (:mod:`discovery.base.access.actors`) is for that record.
 An *incarnation* is the random id of a node's data directory. Hazard numbers refer to ``docs/internals/raft.md``.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final, Literal

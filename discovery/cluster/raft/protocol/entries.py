@@ -8,8 +8,6 @@ leader's wall clock starts with the item ``[empty, wall clock as u64 ms]``. A *w
 that proposed it. Hazard numbers refer to ``docs/internals/raft.md``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The identity of a node and its cluster, as stored in ``identity.json``."""
 
-from __future__ import annotations
-
 import msgspec
 
 from discovery.base import feature_levels

@@ -9,8 +9,6 @@ A *round* is a numbered heartbeat that confirms leadership, and a *wire id* iden
 refer to ``docs/internals/raft.md``.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Annotated, Final
 

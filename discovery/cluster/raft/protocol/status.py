@@ -1,7 +1,5 @@
 """Status records for the engine, peers, members, disk and certificate. No I/O."""
 
-from __future__ import annotations
-
 from typing import Final, Literal
 
 import msgspec

@@ -31,8 +31,6 @@ A *round* is a numbered heartbeat that confirms leadership. A *token* is the cal
 *incarnation* is the random id of a node's data directory. Hazard numbers refer to ``docs/internals/raft.md``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from typing import Any, Protocol
 

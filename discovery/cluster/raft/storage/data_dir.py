@@ -5,8 +5,6 @@ bootstrap it also holds the cluster id and members. An emptied directory gets a 
 id but another incarnation does not vote or count, because it has lost its votes and acknowledged entries.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """File access for the log and the snapshots: one flat directory, with every sync explicit."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

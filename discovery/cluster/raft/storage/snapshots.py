@@ -12,20 +12,16 @@ a node with a silently empty state could become the leader.
 Hazard numbers refer to ``docs/internals/raft.md``.
 """
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import struct
 import zlib
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from discovery.base import limits
 from discovery.base.errors import REPLACE_MEMBER, CorruptData, DiskFull
-
-if TYPE_CHECKING:
-    from discovery.cluster.raft.storage.disk import Disk
+lazy from discovery.cluster.raft.storage.disk import Disk
 
 _HEADER: Final = struct.Struct(">4sQQ")
 _CHUNK_HEADER: Final = struct.Struct(">II")

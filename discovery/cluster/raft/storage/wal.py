@@ -19,10 +19,8 @@ Contract:
 Hazard numbers refer to ``docs/internals/raft.md``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final, overload
+from typing import Final, overload
 
 import msgspec
 
@@ -30,9 +28,7 @@ from discovery.base import limits
 from discovery.base.errors import DiskFull
 from discovery.cluster.raft.storage import wal_format
 from discovery.cluster.raft.storage.wal_format import Batch, Entry, Segment, corruption_error, is_segment_name
-
-if TYPE_CHECKING:
-    from discovery.cluster.raft.storage.disk import Disk
+lazy from discovery.cluster.raft.storage.disk import Disk
 
 _encoder: Final = msgspec.msgpack.Encoder()
 _decoder: Final = msgspec.msgpack.Decoder(Batch)

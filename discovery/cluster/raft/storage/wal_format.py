@@ -12,8 +12,6 @@ therefore corruption. An invalid frame at the very end is a write that a crash o
 never acknowledged (hazard 23 in ``docs/internals/raft.md``).
 """
 
-from __future__ import annotations
-
 import struct
 import zlib
 from collections.abc import Iterator

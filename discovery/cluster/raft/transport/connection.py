@@ -7,8 +7,6 @@ Any invalid input closes the connection. Memory use is bounded:
 * Reading pauses while too many received bytes are unprocessed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 import logging

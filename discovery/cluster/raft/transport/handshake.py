@@ -22,8 +22,6 @@ An *announcement* is a node's metadata: its ids, addresses, version and member l
 Instead of ``Hello``, any node may send ``KeyQuery(to)``. The response is the listener's public key for sealed messages.
 """
 
-from __future__ import annotations
-
 import abc
 import hashlib
 import hmac

@@ -7,8 +7,6 @@ comes from a different node with the same id.
 An *announcement* is the node metadata that a peer sends in the handshake.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -5,8 +5,6 @@ handler before it processes any Raft message that was sent later. A follower rel
 it forwards reach the leader before its acknowledgment of the leader's next Raft heartbeat.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import secrets

@@ -4,8 +4,6 @@ OpenSSL runs in the event loop and in stream order, so there is no extra queue b
 peer's certificate is verified, :attr:`TlsStream.names` identifies the peer.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ssl
 from typing import Final

@@ -4,8 +4,6 @@ The descriptions are replicated state: rewording one needs a new feature level. 
 the value of a key.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any, Final, NamedTuple

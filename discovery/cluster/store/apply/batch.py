@@ -4,8 +4,6 @@ There is no rollback. Every rule and limit is checked in :func:`refusal`, before
 replicated state and must not change; :mod:`discovery.cluster.store.failure_text` rewords them for users.
 """
 
-from __future__ import annotations
-
 from itertools import islice
 
 from discovery.base import feature_levels, limits

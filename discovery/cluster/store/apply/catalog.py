@@ -8,8 +8,6 @@ Failure texts are replicated state and must not change; :mod:`discovery.cluster.
 users.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -9,8 +9,6 @@ It covers failed checks as well as expired leases, because a node that cannot re
 fail. The checking node sets ``Verdict.overdue`` once an instance has been failing for the whole timeout.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from discovery.base import feature_levels, limits

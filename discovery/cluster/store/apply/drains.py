@@ -4,8 +4,6 @@ In those entries, an operator's status goes to the table of drains. The results 
 change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The fixed limits of log entries from before quotas (feature level 7). They never change."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -3,8 +3,6 @@
 Failure texts are replicated state and must not change.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from discovery.base import feature_levels, limits

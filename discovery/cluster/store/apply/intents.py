@@ -4,8 +4,6 @@ This applies from feature level 14. An entry of the earlier table (:mod:`discove
 as an intent, and becomes one with the next change of its instance. That covers both an upgrade and an old backup.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Protocol
 

@@ -4,8 +4,6 @@ Failure texts are replicated state and must not change; :mod:`discovery.cluster.
 users.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from itertools import chain, islice
 from operator import eq, gt, lt, ne

@@ -8,8 +8,6 @@ Failure texts are replicated state and must not change; :mod:`discovery.cluster.
 users.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from functools import cache

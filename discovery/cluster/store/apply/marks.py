@@ -3,8 +3,6 @@
 A command that is late, or that the setting ``suspects`` forbids, changes nothing and is not an error.
 """
 
-from __future__ import annotations
-
 from discovery.base import limits
 from discovery.base.command import MarkHost, MarkPorts, Result
 from discovery.base.errors import FieldError

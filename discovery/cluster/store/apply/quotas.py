@@ -4,8 +4,6 @@ A command is checked once, before its first change, on its net growth. A resourc
 deletions and status changes succeed even when the state is above a limit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 

@@ -10,8 +10,6 @@ Failure texts are replicated state and must not change; :mod:`discovery.cluster.
 users.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import msgspec

@@ -4,8 +4,6 @@ An operator may still be working on what they took out of service. Agents put ba
 instances, and not while they are down themselves.
 """
 
-from __future__ import annotations
-
 import msgspec
 from msgspec.structs import replace
 

@@ -3,8 +3,6 @@
 ``old`` is the state of the running cluster, and ``fresh`` that of the backup, which these functions modify.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from discovery.base import feature_levels

@@ -4,8 +4,6 @@ Failure texts are replicated state and must not change; :mod:`discovery.cluster.
 users.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from discovery.base import feature_levels, limits

@@ -14,8 +14,6 @@ A backup contains namespaces, services, leases, instances, keys, tokens (without
 results.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterator
 from typing import Final

@@ -4,8 +4,6 @@ A restore runs :func:`frames` and the row readers inside ``apply``. Their error 
 must not change; :mod:`discovery.cluster.store.failure_text` rewords them for users.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from itertools import groupby

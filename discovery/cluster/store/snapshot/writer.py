@@ -7,8 +7,6 @@ stream may be split into chunks anywhere. Checksums belong to the file and the t
 inconsistent.
 """
 
-from __future__ import annotations
-
 import hashlib
 import struct
 from collections.abc import Callable, Iterable, Iterator

@@ -5,8 +5,6 @@ it "not empty" for a restore, and no delete by prefix removes them. They share t
 (:mod:`discovery.base.reserved_keys.own_keys`) with the records of Consul clients.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Final

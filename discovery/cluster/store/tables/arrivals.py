@@ -3,8 +3,6 @@
 A killed process often returns under another ID before its old lease expires. Its service has then lost nothing.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections import OrderedDict
 

@@ -4,8 +4,6 @@ Each kind of record has its own capacity, so key writes cannot displace the reco
 that writes much displaces its own records first. A *client* is a token, or an address for requests without one.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Iterable
 from heapq import heappop, heapreplace, merge

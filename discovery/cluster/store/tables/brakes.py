@@ -10,8 +10,6 @@ A *braked* lease has expired but is being kept. It is removed once the service c
 The brake never holds a mirrored instance. Its lease belongs to a sync, and says nothing about its health.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Final
 

@@ -5,8 +5,6 @@ index. A deleted entry has a tombstone while the deletion is in the change log; 
 floor. A re-created entry may still have a tombstone, so existing entries take precedence.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Any, Final

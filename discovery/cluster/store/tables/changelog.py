@@ -3,8 +3,6 @@
 The *floor* is the last revision that was compacted away.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 from discovery.base import limits

@@ -5,8 +5,6 @@ it missed, or know that an operator drained the instance first. The store theref
 12, until the instance is registered again. From level 13 they are dated, and backups hold them.
 """
 
-from __future__ import annotations
-
 from typing import Final, Literal
 
 import msgspec

@@ -11,8 +11,6 @@ without one comes from an operator. A drain that is retained after a lost lease 
 names a lease. The *owner* of a drain is unrelated: it is the token that the drain is charged to.
 """
 
-from __future__ import annotations
-
 from typing import Final, Literal
 
 import msgspec

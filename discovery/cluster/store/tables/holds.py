@@ -3,8 +3,6 @@
 Each intent is stored in a reserved key, so snapshots, backups and the feed of edges carry it like any other record.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 
 from discovery.base.model import Instance

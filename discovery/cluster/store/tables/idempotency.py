@@ -10,8 +10,6 @@ Failure texts are replicated state and must not change; :mod:`discovery.cluster.
 users.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 from typing import Final

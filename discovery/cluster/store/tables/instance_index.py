@@ -1,7 +1,5 @@
 """Find the instances with an address, a host name or certain metadata, without reading the others."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from discovery.base.model import CONTAINER_HOST, Instance

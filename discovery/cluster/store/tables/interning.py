@@ -4,8 +4,6 @@ A record with interned tuples takes a quarter of the memory. Interning does not 
 values are immutable and compare equal.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """The key-value table, with sorted reads by prefix."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Collection, Iterable, Iterator
 from copy import copy

@@ -1,7 +1,5 @@
 """The replicated part of leases: TTL, version and attachments. Deadlines exist only on the leader."""
 
-from __future__ import annotations
-
 import msgspec
 
 from discovery.base.model import Instance, Lease

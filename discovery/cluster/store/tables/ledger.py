@@ -4,8 +4,6 @@ A record is charged to the token that created it or last enlarged it. Records wr
 level 7 or by a restore have no owner and take no memory here. Snapshots store the owners; usage is recomputed on load.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from typing import Final, Literal

@@ -6,8 +6,6 @@ predecessor, but a cluster does not own those of a copy that was made from it. I
 backups count as another cluster's. ``apply`` reads these records, so rewording one needs a new feature level.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

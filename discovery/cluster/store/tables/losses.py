@@ -10,8 +10,6 @@ An instance that is removed during the maintenance of its host is not lost. From
 with that host until the maintenance ends.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Collection, Set
 

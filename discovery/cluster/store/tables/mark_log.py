@@ -4,8 +4,6 @@ An event of the kind ``suspect`` has the instance's new reason in ``detail``, an
 reason that has ended. The log has no floor: a reader gets the events that are left.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import takewhile
 

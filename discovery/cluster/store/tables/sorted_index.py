@@ -5,8 +5,6 @@ changed. A page costs time proportional to its size, the last change under a pre
 or removing a name costs two binary searches.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Iterable, Iterator
 from operator import itemgetter

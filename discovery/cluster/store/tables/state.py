@@ -1,7 +1,5 @@
 """The complete replicated state. Every field is stored in a snapshot or derived from one."""
 
-from __future__ import annotations
-
 from collections import deque
 
 from discovery.base import limits

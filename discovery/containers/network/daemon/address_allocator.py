@@ -4,8 +4,6 @@ Only the leader acts. It reviews a service when that changes, and all services a
 that concerns them all changes, and once an hour.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

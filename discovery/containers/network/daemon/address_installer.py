@@ -1,7 +1,5 @@
 """Send the container process its peers, roles and service addresses, and tell DNS which callers can use those."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

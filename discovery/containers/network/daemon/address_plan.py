@@ -5,8 +5,6 @@ until something shows that they are gone. Such an instance is *unconfirmed*, and
 failed. It is dropped before its cluster address can have a new owner.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Final
 

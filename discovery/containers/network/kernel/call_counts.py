@@ -1,7 +1,5 @@
 """Read the sets in which the kernel counts the first packets of calls, and those that were refused."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Mapping
 from typing import Final

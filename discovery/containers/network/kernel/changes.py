@@ -1,7 +1,5 @@
 """Notice when links, routes or firewall rules that matter to the overlay change."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -5,8 +5,6 @@ never reach a restarted container again, and a TCP sender would wait for minutes
 is translated anew or refused. Neither ``ip`` nor ``nft`` can delete a flow.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import sys

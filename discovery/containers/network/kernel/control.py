@@ -1,7 +1,5 @@
 """Apply a plan with ``nft``, ``ip``, ``bridge`` and ``iptables``, and restore what another program has removed."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import logging

@@ -4,8 +4,6 @@ Many kernels can neither track nor reject a packet on a bridge, and Docker no lo
 tells a call from a reply to the container's own call, and the bridge hands a refused packet to the host.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from string import Template
 from typing import Final

@@ -4,8 +4,6 @@ The rule must precede Docker's own, which Docker puts first at each start, and i
 firewalld. Rules that the operator or another program has put before it are no reason to move it.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from typing import Final

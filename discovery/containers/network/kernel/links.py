@@ -1,7 +1,5 @@
 """Write the tunnel and the bridge ports of a plan as input for ``ip`` and ``bridge``. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from ipaddress import IPv4Network
 from typing import Final

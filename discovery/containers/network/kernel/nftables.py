@@ -1,7 +1,5 @@
 """Read, follow and delete the overlay's nftables tables through netlink, without running ``nft``."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import socket

@@ -5,8 +5,6 @@ which proves that the tunnel works in both directions, and that it carries that 
 router has to send ICMP errors. A UDP probe would not do, because the kernel limits the rate of its refusals.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

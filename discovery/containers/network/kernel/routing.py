@@ -3,8 +3,6 @@
 The output of ``ip -json`` is no substitute: some builds of iproute2 misread a newer kernel's VXLAN details, and crash.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

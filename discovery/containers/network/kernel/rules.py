@@ -1,7 +1,5 @@
 """Write a plan, or the change from one plan to the next, as input for ``nft``. No I/O."""
 
-from __future__ import annotations
-
 import hashlib
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping

@@ -10,8 +10,6 @@ This host answers a ping to the addresses in ``served``, which have slots.
 The set ``called`` has the service addresses that may have flows. The others change without a search for those.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Iterator, Mapping

@@ -10,8 +10,6 @@ one of these sources in the caller's block:
   whose projects are apart.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from functools import cache
 from ipaddress import IPv4Network

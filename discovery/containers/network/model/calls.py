@@ -1,7 +1,5 @@
 """Turn the kernel's counts, which have addresses, into tallies, which have names and reasons. No I/O."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ inactive copy. A network is fenced from the creation of such a container, and a 
 be active. A copy therefore gets no call between its start and this process's next round.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from typing import Final

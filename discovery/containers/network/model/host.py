@@ -1,7 +1,5 @@
 """The links and routes of this host. No I/O."""
 
-from __future__ import annotations
-
 from ipaddress import IPv4Address, IPv4Network
 from typing import Final
 

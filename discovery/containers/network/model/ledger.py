@@ -7,8 +7,6 @@ Any other container must wait for a quarantine, so that a cached answer reaches 
 are not saved: a new process starts each quarantine again, whatever the clock did.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping
 from ipaddress import IPv4Network

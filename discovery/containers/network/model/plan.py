@@ -1,7 +1,5 @@
 """Decide whether this host may have a tunnel, and to which peers. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from ipaddress import IPv4Address, IPv4Network
 from typing import Final

@@ -4,8 +4,6 @@ The daemon has chosen the instances, from a registry that many clients can write
 container network only if the overlay has mapped that container for that service.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from ipaddress import IPv4Network, collapse_addresses
 from typing import NamedTuple

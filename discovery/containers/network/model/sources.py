@@ -4,8 +4,6 @@ Clustered software checks that a peer calls from the address that its name has. 
 address that it has not heard of, so a new replica first calls from that of its group. Times are monotonic seconds.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Container, Iterable, Mapping
 from typing import Final

@@ -1,7 +1,5 @@
 """Decide whether a container gets a cluster address, and who reaches which of its ports there. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Read the kernel's counts of calls, name them, and give the daemon the totals. No packet passes through here."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import secrets

@@ -4,8 +4,6 @@ The claims of a new container wait for its rules, so that no caller caches the c
 take too long, it is registered without a cluster address. An exit never waits.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final, NamedTuple, cast

@@ -1,7 +1,5 @@
 """Select the containers of an engine that can get their rules."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

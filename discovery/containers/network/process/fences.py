@@ -1,7 +1,5 @@
 """Keep the fence (:mod:`discovery.containers.network.model.fence`) in the kernel, from before the engines start."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import logging

@@ -6,8 +6,6 @@ leaves everything in place when it exits, so calls continue.
 It reads and changes the kernel's configuration only after an event, and in a thread, so that no exit waits for ``nft``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

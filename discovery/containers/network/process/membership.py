@@ -1,7 +1,5 @@
 """Claim this host's block of the overlay, and keep the list of its peers that the daemon sends."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from http import HTTPStatus

@@ -1,7 +1,5 @@
 """Follow this host's roles in the Compose projects, and ask the cluster for those of its new containers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Final

@@ -4,8 +4,6 @@ A container thus needs only one name server, and two never race. Through the tun
 its caller's group, from which the stand-in tells the project. Past the tunnel, it tells only the host.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -18,6 +16,7 @@ from discovery.base.reserved_keys.overlay_blocks import OverlayHost, is_private
 from discovery.base.system.tasks import wait_for_event
 from discovery.containers.network.model.plan import Tunnel, gateway
 from discovery.containers.tracker.daemon import Daemon
+lazy from discovery.base.system.dns_probe import ask  # an idle process needs no DNS library
 
 logger: Final = logging.getLogger(__name__)
 
@@ -38,8 +37,6 @@ def candidates(tunnel: Tunnel, hosts: Iterable[OverlayHost]) -> list[str]:
 
 def answers(address: str) -> bool:
     """Return whether a name server forwards for this host. It answers that name without an upstream."""
-    from discovery.base.system.dns_probe import ask  # an idle process needs no DNS library
-
     with contextlib.suppress(OSError):
         return ask((address, DNS_PORT), "localhost", "A", "IN") == ["127.0.0.1"]
     return False

@@ -4,8 +4,6 @@ Users point ``services_dir`` at Consul's configuration directory, which also has
 get a warning only if this agent is configured to behave differently.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple

@@ -9,8 +9,6 @@ registered, it loses no check. A check whose ``service_id`` names no service in 
 meant for any service, so it defers all that are new or have lost a check.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import PurePath
 

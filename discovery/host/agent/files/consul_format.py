@@ -1,7 +1,5 @@
 """Convert the content of a Consul configuration file to definitions, with the validation of the API. No I/O."""
 
-from __future__ import annotations
-
 import difflib
 import json
 from collections.abc import Iterable, Iterator

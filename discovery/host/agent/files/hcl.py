@@ -4,8 +4,6 @@ Unlike HCL 2, it has no expressions, treats a line break as white space, and let
 JSON. A block is an object, and each of its labels wraps it in another one.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re

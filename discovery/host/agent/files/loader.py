@@ -1,7 +1,5 @@
 """Read a directory of definitions. Everything here blocks."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

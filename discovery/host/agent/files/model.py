@@ -1,7 +1,5 @@
 """Validated definitions, independent of the format of their files. No I/O."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import msgspec

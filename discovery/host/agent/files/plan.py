@@ -4,8 +4,6 @@ An entry that came from a file names its agent in ``file_agent``. The store alon
 after a restart or a restore. Any other registration of the same ID clears that field.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Iterator
 from typing import Final
 

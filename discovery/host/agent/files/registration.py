@@ -1,7 +1,5 @@
 """Plan the registration of a service from a file: in a node's registry, or in the view of a host. No I/O."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from discovery.base.access.acl import Access

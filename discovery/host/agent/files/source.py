@@ -1,7 +1,5 @@
 """Read an agent's service files whenever they change, and keep their last good definitions, also across a restart."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable

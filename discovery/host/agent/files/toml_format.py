@@ -1,7 +1,5 @@
 """Convert a TOML service file, which has the field names of ``/api/v1``, to a Consul definition. No I/O."""
 
-from __future__ import annotations
-
 import difflib
 from collections.abc import Callable, Mapping
 from typing import Any, Final

@@ -4,8 +4,6 @@ Requests act on the agent that took them; see :mod:`discovery.cluster.catalog.sc
 where a long scan may pause; responses omit those items.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 from collections.abc import Iterator

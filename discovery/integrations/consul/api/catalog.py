@@ -8,8 +8,6 @@ Reads also list mirrored instances with their nodes, and with ``?dc=`` those of 
 An item of ``None`` in a list marks a skipped entry. It lets a long scan pause, and is omitted from the response.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence

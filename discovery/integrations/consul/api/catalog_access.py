@@ -1,7 +1,5 @@
 """The catalog as one request sees it: its reader, writer, nodes and scope of IDs, and the topics that it waits on."""
 
-from __future__ import annotations
-
 import itertools
 from typing import Final
 

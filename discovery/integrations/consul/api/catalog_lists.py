@@ -4,8 +4,6 @@ A long read pauses, and the state may change meanwhile. Each instance is read fr
 than the start of the read. A *label* is a service's name in the registry.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 

@@ -4,8 +4,6 @@ A long read pauses, and the state may change meanwhile. Each row is read from on
 the start of the read. A *label* is a service's name in the registry.
 """
 
-from __future__ import annotations
-
 from bisect import insort
 from collections.abc import Callable, Iterator
 from itertools import groupby, islice

@@ -4,8 +4,6 @@ An agent lists only the events whose filters select it. The agents that have a m
 recorded when the event is fired. If a later deregistration hid an event, clients would repeat all earlier ones.
 """
 
-from __future__ import annotations
-
 import base64
 import uuid
 from functools import lru_cache

@@ -3,8 +3,6 @@
 The generators here yield ``None`` where a long scan may pause; responses omit those items.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Iterable, Iterator
 from typing import Any, Final

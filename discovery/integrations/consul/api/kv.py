@@ -4,8 +4,6 @@ A *stored* key is the registry's key for a Consul key: escaped, and under :data:
 with a given prefix.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Mapping, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Sort results for ``?near=``. Without network coordinates, the order is the same host, zone, region, and the rest."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 

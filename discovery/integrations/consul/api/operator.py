@@ -1,7 +1,5 @@
 """Handlers for Consul's operator tools: Raft, autopilot, metrics, reload and force-leave. The others are refused."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import time

@@ -5,8 +5,6 @@ start with its own. ``Failover`` tries mirrored sites if no local instance match
 sort, like ``?near=`` on other endpoints.
 """
 
-from __future__ import annotations
-
 import itertools
 import uuid
 from collections import Counter

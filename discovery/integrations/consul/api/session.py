@@ -4,8 +4,6 @@ A session ends when one of its *watched* keys is removed or becomes a critical c
 watched, so only ``serfHealth`` ties a session to the life of a host.
 """
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import Iterator, Mapping
 from functools import partial

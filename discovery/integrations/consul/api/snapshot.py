@@ -1,7 +1,5 @@
 """Handlers for ``/v1/snapshot``: native backups, in the container that ``consul snapshot`` expects."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterator
 from typing import Final
 

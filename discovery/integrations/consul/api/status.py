@@ -3,8 +3,6 @@
 Nodes are Consul servers, and edges are Consul clients.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Handler for ``/v1/txn``: atomic transactions on keys, nodes, services and checks."""
 
-from __future__ import annotations
-
 import base64
 import binascii
 from collections.abc import Iterable, Mapping, Sequence

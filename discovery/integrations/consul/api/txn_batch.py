@@ -6,8 +6,6 @@ command is conditional on everything that was read, including whole trees, and i
 Each operation sees the effects of the earlier ones. An index of 0 in a result stands for the revision of the commit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence, Set
 from typing import Any, Final, Literal, get_args
 

@@ -5,8 +5,6 @@ as another cluster's, so they are refused. Like Consul, the API ignores paramete
 ignores those that cannot change a result here, such as ``cached`` and ``merge-central-config``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 from urllib.parse import unquote_plus

@@ -17,8 +17,6 @@ that the client did not want. A key that is missing from a map equals no value. 
 such as ``Checks.Status``, matches if any item does; this holds for negative operators such as ``!=`` too.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final, NoReturn

@@ -3,8 +3,6 @@
 Service mesh fields are listed although no service has them, because clients use them to exclude proxies.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from discovery.integrations.consul.protocol.filter import STRING_LIST, STRING_MAP, ListOf, MapOf

@@ -1,7 +1,5 @@
 """Consul's JSON forms of nodes, services and checks. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Redirects to the canonical form of a path, which Consul's HTTP server sends for ``//``, ``.`` and ``..``."""
 
-from __future__ import annotations
-
 from typing import Final
 from urllib.parse import quote
 

@@ -8,8 +8,6 @@ A *topic* is a part of the state that a blocking query waits on, such as a servi
 limits the time that reads take per event loop iteration. The *coalescer* lets identical requests share one response.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

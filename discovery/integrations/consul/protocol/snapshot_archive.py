@@ -3,12 +3,11 @@
 The ``consul`` CLI verifies the container, and treats the state as opaque. Here the state is a native backup. No I/O.
 """
 
-from __future__ import annotations
-
 import hashlib
 import zlib
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final
+lazy import tarfile  # few processes ever need it
 
 import msgspec
 
@@ -34,8 +33,6 @@ def pack(state: Callable[[], Iterable[bytes]], index: int, term: int, time_ms: i
 
 
 def _tar(state: Callable[[], Iterable[bytes]], index: int, term: int, time_ms: int) -> Iterator[bytes]:
-    import tarfile  # on first use, because few processes ever need it
-
     size, digest = 0, hashlib.sha256()
     for chunk in state():
         size += len(chunk)
@@ -103,8 +100,6 @@ class Unpacker:
             data = data[size:]
 
     def _add_to_header(self, data: bytes) -> None:
-        import tarfile
-
         self._header += data
         if len(self._header) < _BLOCK_BYTES:
             return

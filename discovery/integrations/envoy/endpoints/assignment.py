@@ -8,8 +8,6 @@ A service that has failed over gets only the endpoints of the chosen site. They 
 because Envoy and gRPC would use them whenever a local instance is ready but cannot be reached.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Iterable, Mapping
 from itertools import chain, islice

@@ -4,8 +4,6 @@ An encoding is a list of *chunks*, so that a large part is not copied into each 
 the XOR of those of the parts. They can be updated in constant time, and do not depend on the order of the changes.
 """
 
-from __future__ import annotations
-
 import hashlib
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Mapping, Sequence

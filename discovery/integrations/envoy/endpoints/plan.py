@@ -7,8 +7,6 @@ changes atomically and needs no route or cluster option.
 Interchangeable endpoints are of one :class:`Kind`, and the plan depends only on how many there are of each.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple

@@ -9,8 +9,6 @@ may get traffic. It also skips a locality that is still connecting, so each tag 
 in which its group comes before the others.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """Arrange the endpoints of a service without a policy or suspects: one Envoy priority per instance priority."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -6,8 +6,6 @@ those that DNS returns for the name. The prefix ``_instances.`` selects the inst
 ``_ipv6.`` makes IPv6 the first address of a dual-stack endpoint, and ``_proxyless.`` selects the form that gRPC needs.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from typing import Any, Final

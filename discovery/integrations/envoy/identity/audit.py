@@ -4,8 +4,6 @@ No request waits for a write, and a node writes at most once per interval, whate
 the records wait in memory.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """Handlers for the identity of a service. They wait for no write, so they need no quorum."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

@@ -25,8 +25,6 @@ Paths are relative to the sidecar's folder, in which Envoy runs, because an abso
 address of a Unix socket.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 

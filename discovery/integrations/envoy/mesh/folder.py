@@ -1,7 +1,5 @@
 """The folder of a sidecar: its lock, the files that Envoy and the command read, and what a restart needs."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

@@ -1,7 +1,5 @@
 """Turn the options of ``discovery run --mesh`` into the ports of a sidecar. No I/O."""
 
-from __future__ import annotations
-
 import re
 import zlib
 from collections import Counter

@@ -1,7 +1,5 @@
 """Reserve the ports of a sidecar on this host, and find out where the command listens."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from collections.abc import Iterable, Mapping

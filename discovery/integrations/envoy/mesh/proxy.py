@@ -1,7 +1,5 @@
 """The Envoy process of a sidecar: find it, keep it running, and query its admin socket."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import http.client

@@ -4,8 +4,6 @@ Background threads renew the certificate, and follow the allowed callers and the
 each change to Envoy's files. The main thread of ``discovery run`` starts and stops Envoy.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

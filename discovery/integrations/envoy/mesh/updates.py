@@ -3,8 +3,6 @@
 A *step* is an operation that updates files and returns the seconds until it is due again.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Callable, Collection

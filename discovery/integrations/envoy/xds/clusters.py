@@ -1,7 +1,5 @@
 """Build the Cluster of a service (envoy.config.cluster.v3). No I/O."""
 
-from __future__ import annotations
-
 from typing import Any, Final, NamedTuple
 
 from discovery.integrations.envoy.bootstrap import PROVIDER

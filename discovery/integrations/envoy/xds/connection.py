@@ -4,13 +4,11 @@ A message is cut into chunks only when the stream's window and the socket can ta
 shared with other clients, so a slow client costs almost no memory.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Final, cast
+from typing import Final, cast
 
 from h2.config import H2Configuration
 from h2.connection import H2Connection
@@ -33,9 +31,7 @@ from discovery.api.http.server import client_of
 from discovery.base import limits
 from discovery.integrations.envoy.xds import grpc
 from discovery.integrations.envoy.xds.grpc import Code, GrpcError
-
-if TYPE_CHECKING:
-    from discovery.integrations.envoy.xds.server import Server
+lazy from discovery.integrations.envoy.xds.server import Server
 
 logger: Final = logging.getLogger(__name__)
 

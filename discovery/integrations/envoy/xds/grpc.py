@@ -3,8 +3,6 @@
 See the specification "gRPC over HTTP2" (length-prefixed messages, trailers) and the list of gRPC status codes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from enum import IntEnum
 from typing import Final

@@ -1,7 +1,5 @@
 """The host names under which Envoy and gRPC clients reach a service. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from discovery.base.naming.zones import ancestors

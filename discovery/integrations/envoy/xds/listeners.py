@@ -8,8 +8,6 @@ Under a split, the route has one weighted cluster per tag. Within a cluster, gRP
 already connected to, so the first calls of a channel would ignore the shares.
 """
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 from typing import Any, Final, NamedTuple

@@ -4,8 +4,6 @@ Serialized messages of one type can be concatenated, which merges their fields. 
 from parts that were serialized once, and is never held as a tree of objects.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from functools import cache, lru_cache
 from typing import Any, Final

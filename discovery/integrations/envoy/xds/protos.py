@@ -5,8 +5,6 @@ dependency, because it overwrites modules of OpenTelemetry in the environments o
 They describe the Envoy project's API and the files that it imports, which are licensed under Apache-2.0.
 """
 
-from __future__ import annotations
-
 from importlib import resources
 from typing import Any, Final
 

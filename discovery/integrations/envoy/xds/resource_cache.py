@@ -5,8 +5,6 @@ woken, in small batches. Resources are encoded on demand, one at a time and in s
 responsive however many subscriptions there are.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial

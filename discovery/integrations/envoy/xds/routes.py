@@ -7,8 +7,6 @@ Envoy rejects the entire configuration if a domain occurs twice. The table assig
 so this holds even while it has processed only some of the changes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """The xDS server of a node: admission, authentication and timeouts. It is off unless ``xds.listen`` is set."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

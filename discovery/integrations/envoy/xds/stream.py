@@ -4,12 +4,10 @@ At most one response per type is in flight. Changes made before the client's ACK
 Nothing is therefore queued for a slow client, and a client that does not respond in time is disconnected.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
@@ -31,10 +29,8 @@ from discovery.integrations.envoy.xds.subscription import (
     RouteSubscription,
     Subscription,
 )
-
-if TYPE_CHECKING:
-    from discovery.integrations.envoy.xds.connection import GrpcCall
-    from discovery.integrations.envoy.xds.server import Server
+lazy from discovery.integrations.envoy.xds.connection import GrpcCall
+lazy from discovery.integrations.envoy.xds.server import Server
 
 logger: Final = logging.getLogger(__name__)
 

@@ -6,8 +6,6 @@ are removed. A version is a digest of the client's state after it accepts the re
 a client that fails over sees no new version.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from abc import ABC, abstractmethod

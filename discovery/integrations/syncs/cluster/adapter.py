@@ -1,7 +1,5 @@
 """The adapter that mirrors namespaces of another site."""
 
-from __future__ import annotations
-
 import functools
 import logging
 import threading

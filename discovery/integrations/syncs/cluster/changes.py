@@ -1,7 +1,5 @@
 """Turn the lines of a namespace's watch into a complete listing, followed by updates. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Protocol
 

@@ -1,7 +1,5 @@
 """Convert an instance of another site to its copy in a mirror namespace. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

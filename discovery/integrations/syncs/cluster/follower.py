@@ -4,8 +4,6 @@ A quiet watch looks the same as a silent link, or as a node that has lost its qu
 probes the server every second, and ends the watch if the server is not current.
 """
 
-from __future__ import annotations
-
 import http.client
 import logging
 import threading

@@ -4,8 +4,6 @@ A server is *current* if it answers a strong read. That fails on a node that has
 that lags. Reading needs only ``read:NAMESPACE``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence

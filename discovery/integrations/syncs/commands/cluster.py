@@ -1,10 +1,8 @@
 """``discovery sync cluster``: mirror namespaces of another site."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from urllib.parse import urlsplit
 
 import click
@@ -16,9 +14,8 @@ from discovery.cli.common.command import Command, as_usage_error
 from discovery.client.servers import InvalidServer, server_url
 from discovery.integrations.syncs.commands import common as shared
 from discovery.integrations.syncs.engine.model import SourceUnavailable
-
-if TYPE_CHECKING:
-    from discovery.integrations.syncs.cluster.remote import Identity, Remote
+lazy from discovery.integrations.syncs.cluster.adapter import ClusterAdapter, SourceCheck, conflict, disagreement
+lazy from discovery.integrations.syncs.cluster.remote import Identity, Remote
 
 logger: Final = logging.getLogger(__name__)
 
@@ -78,9 +75,6 @@ def cluster(
     namespaces: Sequence[str], site: str | None, source: shared.SourceOptions, common: shared.SyncOptions
 ) -> None:
     """Mirror namespaces of another discovery cluster."""
-    from discovery.integrations.syncs.cluster.adapter import ClusterAdapter, SourceCheck, conflict
-    from discovery.integrations.syncs.cluster.remote import Remote
-
     remote = Remote(_source_urls(source), "", source.token_file, source.tls_context, is_source=True)
     local = common.remote()
     identity: Identity | None
@@ -123,8 +117,6 @@ def _local_identity(local: Remote) -> Identity | None:
 
 def _source_identity(remote: Remote, namespace: str) -> Identity:
     """Return the identity of the source, and reject servers of several sites. Raises SourceUnavailable."""
-    from discovery.integrations.syncs.cluster.adapter import disagreement
-
     identities = remote.identities()
     if disagreement(identities):  # a node that is not current may have missed a restore
         identities = {url: identities[url] for url in remote.current(namespace, list(identities))}

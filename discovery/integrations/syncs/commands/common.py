@@ -3,8 +3,6 @@
 The engine is imported late, so that other commands start without it.
 """
 
-from __future__ import annotations
-
 import functools
 import logging
 import math
@@ -12,7 +10,7 @@ import ssl
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 
@@ -27,12 +25,12 @@ from discovery.client.http import Client
 from discovery.client.servers import to_list
 from discovery.integrations.syncs.engine.model import Owner, RunSettings, SourceUnavailable
 from discovery.integrations.syncs.engine.work_queue import WorkQueue
-
-if TYPE_CHECKING:
-    from discovery.integrations.syncs.cluster.remote import Remote
-    from discovery.integrations.syncs.engine.adapter import Adapter
-    from discovery.integrations.syncs.engine.source import Source
-    from discovery.integrations.syncs.engine.tasks import Task
+lazy from discovery.integrations.syncs.cluster.remote import Remote
+lazy from discovery.integrations.syncs.engine import runner
+lazy from discovery.integrations.syncs.engine.adapter import Adapter
+lazy from discovery.integrations.syncs.engine.adapter_source import AdapterSource
+lazy from discovery.integrations.syncs.engine.source import Source
+lazy from discovery.integrations.syncs.engine.tasks import Task
 
 Callback = Callable[..., None]
 Decorator = Callable[[Callback], Callback]
@@ -65,8 +63,6 @@ class SyncOptions:
 
     def remote(self) -> Remote:
         """Return the registry as a cluster that a task can follow."""
-        from discovery.integrations.syncs.cluster.remote import Remote
-
         with self.connect() as client:
             return Remote(client.server_list, client.token, client.token_file)
 
@@ -239,8 +235,6 @@ def _flags(keep_stale: str) -> list[Decorator]:
 
 def run(kind: str, name: str, adapter: Adapter | None, common: SyncOptions, tasks: Sequence[Task] = ()) -> None:
     """Run the sync ``KIND/NAME``. Without an adapter, only the tasks run."""
-    from discovery.integrations.syncs.engine.adapter_source import AdapterSource
-
     owner = Owner(name, kind=kind)
     queue = WorkQueue()
     run_source(owner, None if adapter is None else AdapterSource(adapter, owner, queue), queue, common, tasks)
@@ -250,8 +244,6 @@ def run_source(
     owner: Owner, source: Source | None, queue: WorkQueue, common: SyncOptions, tasks: Sequence[Task] = ()
 ) -> None:
     """Run a sync whose source has its own cache, and adds its changes to ``queue``."""
-    from discovery.integrations.syncs.engine import runner
-
     try:
         runner.run(owner, source, queue, tasks, common.settings, connect=common.connect, listen=common.listen)
     except runner.SyncError as error:

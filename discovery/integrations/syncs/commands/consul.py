@@ -1,11 +1,9 @@
 """``discovery sync consul`` and ``discovery sync consul-handover``: move from Consul while both systems run."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 from msgspec.structs import replace
@@ -26,10 +24,13 @@ from discovery.integrations.syncs.commands.common import (
     sync_options,
 )
 from discovery.integrations.syncs.engine.model import SourceUnavailable, excerpt
-
-if TYPE_CHECKING:
-    from discovery.integrations.syncs.consul.client import ConsulClient
-    from discovery.integrations.syncs.engine.tasks import Task
+lazy from discovery.integrations.syncs.consul.adapter import ConsulAdapter
+lazy from discovery.integrations.syncs.consul.client import ConsulClient, token_source
+lazy from discovery.integrations.syncs.consul.convert import Selection
+lazy from discovery.integrations.syncs.consul.handover import AgentApi, Handover, HandoverError
+lazy from discovery.integrations.syncs.consul.kv import KeyMirror
+lazy from discovery.integrations.syncs.consul.writer import CatalogCleaner, CatalogWriter
+lazy from discovery.integrations.syncs.engine.tasks import Task
 
 NAME: Final = "consul"
 _TOKEN_HELP: Final = "File with a Consul ACL token  [default: $CONSUL_HTTP_TOKEN_FILE or $CONSUL_HTTP_TOKEN]"  # noqa: S105
@@ -41,8 +42,6 @@ source_options: Final = shared.source_options(
 
 def connect(source: SourceOptions) -> ConsulClient:
     """Return a client for the Consul cluster that the options name."""
-    from discovery.integrations.syncs.consul.client import ConsulClient, token_source
-
     if not source.urls:
         raise click.UsageError("--source is required, as in --source http://10.0.0.1:8500")
     with as_usage_error(InvalidServer, option="'--source'"):
@@ -123,11 +122,6 @@ def consul(
     common: SyncOptions,
 ) -> None:
     """Mirror Consul's catalog, in one or both directions."""
-    from discovery.integrations.syncs.consul.adapter import ConsulAdapter
-    from discovery.integrations.syncs.consul.convert import Selection
-    from discovery.integrations.syncs.consul.kv import KeyMirror
-    from discovery.integrations.syncs.consul.writer import CatalogCleaner, CatalogWriter
-
     if all_keys and prefixes:
         raise click.UsageError("give either --kv or --all-keys")
     client = connect(source)
@@ -189,8 +183,6 @@ def handover(
     token: str,
 ) -> None:
     """Move a host's services from its Consul agent, or back."""
-    from discovery.integrations.syncs.consul.handover import AgentApi, Handover, HandoverError
-
     if grace_s < 1:
         raise click.BadParameter("it must be at least 1s", param_hint="'--grace'")
     if len(source.urls) > 1 or len(servers) > 1:  # a failover would continue on the agent of another host

@@ -1,14 +1,12 @@
 """``discovery sync consul-tokens``: import the ACL tokens of Consul, so that their clients need no new secret."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import math
 import time
 from collections.abc import Mapping, Sequence
 from http import HTTPStatus
-from typing import TYPE_CHECKING, TypedDict
+from typing import TypedDict
 
 import click
 
@@ -19,9 +17,7 @@ from discovery.client.http import Client, Unreachable
 from discovery.client.problem import format_problem
 from discovery.integrations.syncs.commands import common, consul
 from discovery.integrations.syncs.engine.model import SourceUnavailable
-
-if TYPE_CHECKING:
-    from discovery.integrations.syncs.consul.acl_tokens import ConsulToken
+lazy from discovery.integrations.syncs.consul.acl_tokens import ConsulToken, TokenReader
 
 
 class Outcome(TypedDict):
@@ -62,10 +58,6 @@ def consul_tokens(
     client: Client,
 ) -> None:
     """Import Consul ACL tokens with their secrets."""
-    from discovery.integrations.syncs.consul.acl_tokens import (
-        TokenReader,  # imported late, because it loads the HCL parser
-    )
-
     if allow and not accessors:
         raise click.UsageError("--allow requires --accessor, so that it does not widen every token")
     listing = options.read(client, f"{http.API}tokens", limit=10000)

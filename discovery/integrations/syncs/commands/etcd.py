@@ -1,7 +1,5 @@
 """``discovery sync etcd``: mirror the SkyDNS and CoreDNS records of an etcd cluster into the registry."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Final
@@ -11,6 +9,8 @@ import click
 from discovery.base.syntax import inputs
 from discovery.cli.common.command import Command, as_usage_error
 from discovery.integrations.syncs.commands import common as shared
+lazy from discovery.integrations.syncs.etcd.adapter import EtcdAdapter
+lazy from discovery.integrations.syncs.etcd.convert import Layout, root_of
 
 PORT: Final = 2379
 
@@ -94,9 +94,6 @@ def etcd(
 ) -> None:
     """Mirror SkyDNS and CoreDNS records from etcd."""
     # Imported late, so that other commands start without the HTTP library.
-    from discovery.integrations.syncs.etcd.adapter import EtcdAdapter
-    from discovery.integrations.syncs.etcd.convert import Layout, root_of
-
     if namespace_from_key and namespace is not None:
         raise click.UsageError("give either --namespace or --namespace-from-key")
     namespace = shared.target_namespace("default" if namespace is None else namespace)

@@ -1,7 +1,5 @@
 """``discovery sync``: the group of the sync commands, and its own commands ``status`` and ``remove``."""
 
-from __future__ import annotations
-
 from http import HTTPStatus
 from typing import Any, Final
 

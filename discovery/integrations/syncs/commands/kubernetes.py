@@ -1,14 +1,12 @@
 """``discovery sync kubernetes``: mirror the Services of a Kubernetes cluster into the registry, and export to it."""
 
-from __future__ import annotations
-
 import functools
 import logging
 import os
 import re
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 
@@ -21,10 +19,14 @@ from discovery.integrations.syncs.commands import common as shared
 from discovery.integrations.syncs.engine.model import CLUSTER_META_KEY, Owner
 from discovery.integrations.syncs.engine.work_queue import WorkQueue
 from discovery.integrations.syncs.kubernetes.convert import ANSWER_MODES, AnswerMode
-
-if TYPE_CHECKING:
-    from discovery.integrations.syncs.engine.tasks import Task
-    from discovery.integrations.syncs.kubernetes.transport import ApiConfig
+lazy from discovery.cli.setup.login import OVERRIDES
+lazy from discovery.integrations.syncs.commands.login_file import logged_in
+lazy from discovery.integrations.syncs.engine.tasks import Task
+lazy from discovery.integrations.syncs.kubernetes import kubeconfig as kubeconfigs
+lazy from discovery.integrations.syncs.kubernetes.export.status import ExportStatus
+lazy from discovery.integrations.syncs.kubernetes.export.writer import Exporter
+lazy from discovery.integrations.syncs.kubernetes.source import Cluster, KubernetesSource, ObjectCache
+lazy from discovery.integrations.syncs.kubernetes.transport import ApiConfig
 
 logger: Final = logging.getLogger(__name__)
 
@@ -60,9 +62,6 @@ def _with_login_file(command: shared.Callback) -> shared.Callback:
 
 
 def _use_login_file(file: Path, secret: str, cluster: str) -> None:
-    from discovery.cli.setup.login import OVERRIDES
-    from discovery.integrations.syncs.commands.login_file import logged_in
-
     flags = {"servers": "--server", "ca_file": "--ca-file", "token_file": "--token-file", "jwt_file": "--jwt-file"}
     for name, flag in flags.items():
         if is_given(name):
@@ -187,13 +186,9 @@ def kubernetes(
     if no_import and not exports:
         raise click.UsageError("--no-import leaves nothing to do; add --export NS")
     # Imported late, so that other commands start without the Kubernetes client.
-    from discovery.integrations.syncs.kubernetes import kubeconfig as kubeconfigs
-
     with as_usage_error(kubeconfigs.KubeconfigError):
         config = kubeconfigs.find(api, kubeconfig, api_token_file, api_ca, context=context)
     # Slow, so it follows the checks.
-    from discovery.integrations.syncs.kubernetes.source import Cluster, KubernetesSource, ObjectCache
-
     queue = WorkQueue()
     cache = ObjectCache(namespaces or ("",), set(exclude) - set(namespaces), queue.add)
     connection = Cluster(config, cache, selector or "")
@@ -208,9 +203,6 @@ def kubernetes(
 def _export_tasks(
     config: ApiConfig, cluster: str, namespaces: Sequence[str], grace_s: float, common: shared.SyncOptions
 ) -> list[Task]:
-    from discovery.integrations.syncs.kubernetes.export.status import ExportStatus
-    from discovery.integrations.syncs.kubernetes.export.writer import Exporter
-
     logger.info("exporting the namespace%s %s", "s" if len(namespaces) > 1 else "", ", ".join(namespaces))
     owner = Owner(cluster, kind=sync_keys.EXPORT)
     exporters = [Exporter(config, common.remote(), owner, namespace, grace_s) for namespace in namespaces]

@@ -5,8 +5,6 @@ outlives it, so the replicas save what they have learned in a Secret. A new pod 
 that the token names. A ConfigMap would not do, because this state decides which servers receive the token.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import hashlib

@@ -1,7 +1,5 @@
 """``discovery sync zookeeper``: mirror Curator service instances and serversets into the registry."""
 
-from __future__ import annotations
-
 import importlib.util
 import sys
 from collections.abc import Sequence
@@ -14,6 +12,10 @@ from discovery.base.syntax import inputs
 from discovery.cli.common.command import Command
 from discovery.integrations.syncs.commands import common as shared
 from discovery.integrations.syncs.engine.model import Owner, SourceIdentity
+lazy from discovery.integrations.syncs.engine.registry import RegistryClient
+lazy from discovery.integrations.syncs.engine.source_status import read_identity
+lazy from discovery.integrations.syncs.zookeeper.adapter import ZooKeeperAdapter
+lazy from discovery.integrations.syncs.zookeeper.session import Ensemble
 
 PORT: Final = 2181
 
@@ -114,10 +116,6 @@ def zookeeper(
     if importlib.util.find_spec("kazoo") is None:
         install = f"{sys.executable} -m pip install 'kazoo>=2.11'"
         raise click.ClickException(f"this command needs the Python package kazoo; install it with: {install}")
-    from discovery.integrations.syncs.engine.registry import RegistryClient
-    from discovery.integrations.syncs.engine.source_status import read_identity
-    from discovery.integrations.syncs.zookeeper.adapter import ZooKeeperAdapter
-    from discovery.integrations.syncs.zookeeper.session import Ensemble
 
     def stored() -> SourceIdentity | None:
         with common.connect() as client:

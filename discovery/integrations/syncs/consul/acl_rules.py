@@ -5,8 +5,6 @@ that contains a more restrictive rule is therefore lowered to that rule's level:
 keys than the original. Nodes, sessions, events and queries have no rules of their own here.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Final, NamedTuple

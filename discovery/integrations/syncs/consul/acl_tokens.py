@@ -1,7 +1,5 @@
 """Read the ACL tokens of a Consul cluster, with their secrets and their translated rules."""
 
-from __future__ import annotations
-
 import functools
 import re
 from collections.abc import Iterator

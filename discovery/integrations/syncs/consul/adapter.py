@@ -5,8 +5,6 @@ selected service, and the services that have changed. If the whole catalog costs
 returns it instead. A query for each service would need a connection each, and Consul allows 200 for each client.
 """
 
-from __future__ import annotations
-
 import re
 import threading
 from collections.abc import Collection, Iterator, Mapping, Sequence

@@ -5,8 +5,6 @@ when an instance, a node or a check is written. It stays when an instance or a c
 service, but the summary then counts one less.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 

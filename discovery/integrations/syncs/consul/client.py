@@ -1,7 +1,5 @@
 """A client for the HTTP API of a Consul cluster. Every read is consistent, so a server without a leader fails it."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import queue

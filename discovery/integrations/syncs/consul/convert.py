@@ -1,7 +1,5 @@
 """Select Consul's instances, and convert them to records of the registry. No I/O."""
 
-from __future__ import annotations
-
 import functools
 
 from discovery.base import limits, model

@@ -4,8 +4,6 @@ The copies of the node ``web1`` are on the node ``web1-discovery``. No Consul ag
 Each has one check with its status. Every write is conditional on the indexes that were read.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple

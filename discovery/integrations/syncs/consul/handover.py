@@ -3,8 +3,6 @@
 :mod:`.handover_plan` decides what to copy.
 """
 
-from __future__ import annotations
-
 import functools
 import re
 import time

@@ -8,8 +8,6 @@ service that differs from its own, and a task's service includes the checks. The
 one more metadata pair. Nomad then replaces the service and its checks in one request, and they keep their status.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Any, Final, NamedTuple

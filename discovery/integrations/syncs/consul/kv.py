@@ -5,8 +5,6 @@ every write is conditional on what was read. An export is announced in the key's
 replica has copied the key meanwhile, and lets the next pass continue after a crash.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import queue

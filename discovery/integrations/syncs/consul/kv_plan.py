@@ -4,8 +4,6 @@ The sync stores the digest of the value on which both sides last agreed, the *ba
 be overwritten with the other side's change. If both have changed, neither is touched.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Mapping
 from typing import Final, Literal, NamedTuple

@@ -3,8 +3,6 @@
 The output of a check and the indexes of a node are left out, so that a change of those alone has no effect.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Final
 

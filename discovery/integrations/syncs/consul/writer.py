@@ -4,8 +4,6 @@ All state is in the two catalogs, so any replica can continue after any other. A
 service that it will write from the registry. What it writes is therefore at least as new as what it overwrites.
 """
 
-from __future__ import annotations
-
 import functools
 import threading
 import time

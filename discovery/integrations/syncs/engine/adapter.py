@@ -4,8 +4,6 @@ An adapter reads its source and converts each entry to a :class:`Record`. The en
 records, restarts the adapter after a failure, and writes the differences to the registry.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable, Sequence
 from typing import Protocol

@@ -1,7 +1,5 @@
 """An adapter as the reconciler's source: follow its scopes, and compare their records with a copy of the registry."""
 
-from __future__ import annotations
-
 import itertools
 import logging
 import math

@@ -4,8 +4,6 @@ Sources such as etcd do not check their records, and the registration that did m
 lasts as long as the record, and all replicas share it. :func:`.takeover.advance` has the rules.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import logging

@@ -8,8 +8,6 @@ shared lease as a sign of life.
 Each shared lease has a number, its *shard*. The comparison of a source assigns instances to shards.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The desired and the actual state of a service, the state of a source, and the settings of a sync. No I/O."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping
 from typing import Any, Final

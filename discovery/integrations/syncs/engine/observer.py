@@ -4,8 +4,6 @@ It polls the sync keys and the instance events. Unlike a watch, both work with a
 A sync can have a key for each service or instance. If there are many, a poll reads only those that have changed.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import math

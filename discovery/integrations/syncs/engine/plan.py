@@ -7,8 +7,6 @@ including their removal, and is deleted last, so that settings are never left wi
 If several owners claim a service, all compute the same settings from the claims, so they never undo each other.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

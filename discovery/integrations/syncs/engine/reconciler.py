@@ -12,8 +12,6 @@ Nothing is removed because the source is unreachable, until the sync has been st
 (:mod:`.source_status`).
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

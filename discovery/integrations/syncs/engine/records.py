@@ -1,7 +1,5 @@
 """The cache of an adapter's records, in the canonical form in which they are compared with the registry."""
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

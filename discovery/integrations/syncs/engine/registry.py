@@ -3,8 +3,6 @@
 Writes are conditional on the revisions that were read, so a process that was paused cannot overwrite newer data.
 """
 
-from __future__ import annotations
-
 import http.client
 import json
 import queue

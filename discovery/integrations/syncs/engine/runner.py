@@ -1,7 +1,5 @@
 """Run one replica of a sync: its reconciler, its tasks and its listener."""
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import signal

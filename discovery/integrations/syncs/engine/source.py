@@ -4,8 +4,6 @@ There are two implementations. :mod:`.adapter_source` serves every adapter, and 
 Kubernetes compares whole services, because it also mirrors their settings, and gives each shard of services one lease.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any, NamedTuple, Protocol
 

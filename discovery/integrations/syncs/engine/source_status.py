@@ -12,8 +12,6 @@ A replica that follows only some parts lists them in its ``connected`` key. The 
 expires those parts.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

@@ -10,8 +10,6 @@ properties that give it DNS names and its share of the traffic.
 After that registration has ended, the :class:`History` of the takeover decides whether the mirrored instance returns.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, Literal
 

@@ -4,8 +4,6 @@ The follower of each scope is such a loop. A command can add further ones as a :
 instances that the reconciler writes.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

@@ -1,7 +1,5 @@
 """The log messages, metrics and health of a reconciler."""
 
-from __future__ import annotations
-
 import logging
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -6,8 +6,6 @@ no other process has written the service since the cache last matched the regist
 directly.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from typing import Final
 

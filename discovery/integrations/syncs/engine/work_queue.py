@@ -1,7 +1,5 @@
 """The queue of services to reconcile."""
 
-from __future__ import annotations
-
 import threading
 from collections import OrderedDict
 from collections.abc import Iterable

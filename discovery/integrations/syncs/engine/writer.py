@@ -1,7 +1,5 @@
 """Send the writes that the reconciler has decided on: under a lease, conditionally, and in bulk where possible."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Follow the keys of one domain in etcd: list them at one revision, and watch from that revision."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import ssl

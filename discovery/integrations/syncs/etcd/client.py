@@ -1,7 +1,5 @@
 """A client for the JSON gateway of one etcd member (API version 3, etcd 3.4 and later)."""
 
-from __future__ import annotations
-
 import contextlib
 import ssl
 import time

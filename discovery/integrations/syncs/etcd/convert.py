@@ -6,8 +6,6 @@ The first label below the domain is the service, the last one is the instance, a
 :func:`convert` reads one record. :class:`Keyspace` applies the rules that depend on the other records of its service.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence

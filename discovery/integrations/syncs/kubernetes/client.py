@@ -1,7 +1,5 @@
 """List, watch and write one Kubernetes resource. Every failure is raised as an ApiServerError."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator, Mapping
 from http import HTTPStatus

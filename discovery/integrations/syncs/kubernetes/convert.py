@@ -13,8 +13,6 @@ collide. Its host name is the same as in Kubernetes: the endpoint's ``hostname``
 DNS-Based Service Discovery 1.1.0, section 2.4).
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Sequence
 from typing import Final, Literal, NamedTuple

@@ -4,8 +4,6 @@ Plugins follow "client-go credential plugins" in the Kubernetes reference. No er
 a plugin's output.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import os

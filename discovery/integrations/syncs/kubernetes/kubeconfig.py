@@ -4,8 +4,6 @@ Files are merged as by kubectl ("Organizing Cluster Access Using kubeconfig File
 which contains secrets.
 """
 
-from __future__ import annotations
-
 import base64
 import os
 import re

@@ -4,8 +4,6 @@ The sources are the APIs core/v1 (Service) and discovery.k8s.io/v1 (EndpointSlic
 ``ready`` or ``serving`` condition means true, and a missing ``terminating`` condition means false.
 """
 
-from __future__ import annotations
-
 from typing import Final, Literal
 
 import msgspec

@@ -6,8 +6,6 @@ versions" in the Kubernetes API concepts). Cached objects are kept while the API
 implies nothing about the pods.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 import threading

@@ -1,7 +1,5 @@
 """A Kubernetes cluster as the source of the reconciler: the cache of its objects, and the comparison of services."""
 
-from __future__ import annotations
-
 import heapq
 import logging
 import queue

@@ -1,7 +1,5 @@
 """Send HTTP requests to the API server, with TLS settings, credentials, timeouts and size limits."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import socket

@@ -1,7 +1,5 @@
 """Follow paths in ZooKeeper. Each connection gets a new session, which reads everything again."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import queue

@@ -3,8 +3,6 @@
 Both are JSON objects in the children of one znode per service. The path of that znode gives the service's name.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final

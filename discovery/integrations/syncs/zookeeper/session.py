@@ -1,7 +1,5 @@
 """Open a ZooKeeper session with kazoo, and report its failures as SourceUnavailable."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import select

@@ -1,7 +1,5 @@
 """Read the znodes below some roots, and keep a watch on each of them."""
 
-from __future__ import annotations
-
 import itertools
 import queue
 import time

@@ -4,8 +4,6 @@
 library would otherwise look for one. Every other setting is the default.
 """
 
-from __future__ import annotations
-
 import http.server
 import json
 import signal

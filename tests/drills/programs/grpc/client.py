@@ -1,7 +1,5 @@
 """A gRPC client for harness.cluster.grpc_clients, which describes its input and output."""
 
-from __future__ import annotations
-
 import functools
 import os
 import sys

@@ -1,7 +1,5 @@
 """Edges that return together take turns, so that no event loop iteration has to plan or apply all their writes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable
 from typing import Any

@@ -1,7 +1,5 @@
 """The corrections of an edge change only its own entries, within the permissions of their clients."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """A second edge with the ID of a live one: a copy, or that edge after a reboot or a move."""
 
-from __future__ import annotations
-
 import uuid
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Holds through the three APIs, and through the corrections of agents."""
 
-from __future__ import annotations
-
 import time
 
 import msgspec

@@ -1,7 +1,5 @@
 """``GET …/services/SERVICE/checks``: the results of native and Consul checks."""
 
-from __future__ import annotations
-
 import pytest
 
 from discovery.base.command import PutToken, ReportChecks

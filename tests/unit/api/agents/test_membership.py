@@ -1,7 +1,5 @@
 """The agent routes, the rules for names, and the removal of failed agents."""
 
-from __future__ import annotations
-
 import uuid
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """The routes for the overlay's blocks, and the tracker that uses them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

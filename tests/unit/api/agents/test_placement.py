@@ -1,7 +1,5 @@
 """The host and locality that instances inherit, and how they follow their agents."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import msgspec

@@ -1,7 +1,5 @@
 """Removing a host revokes its token, and a removed host refuses requests."""
 
-from __future__ import annotations
-
 import uuid
 from types import SimpleNamespace
 

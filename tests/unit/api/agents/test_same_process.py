@@ -1,7 +1,5 @@
 """One rule says whether the same process has returned. It keeps a drain, and makes a survived cut no crash."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 

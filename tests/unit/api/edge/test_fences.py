@@ -1,7 +1,5 @@
 """A TTL check update that an edge repeated or gave up on never takes effect after a later one."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import copy

@@ -1,7 +1,5 @@
 """An edge forwards requests with its client's identity and permissions, and a node believes only edges."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import copy

@@ -1,7 +1,5 @@
 """``GET /api/v1/audit`` and ``discovery audit``: changes through both APIs and edges, filters and permissions."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

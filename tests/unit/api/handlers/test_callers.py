@@ -1,7 +1,5 @@
 """The setting ``allow_from`` over HTTP."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Properties of the endpoint selection, for random services whose instances share addresses and ports."""
 
-from __future__ import annotations
-
 import json
 import random
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Instances whose address is a host name or is omitted, in every native response."""
 
-from __future__ import annotations
-
 import pytest
 
 from discovery.base import feature_levels

@@ -1,7 +1,5 @@
 """The filters of the instance lists. The indexes find what a scan finds."""
 
-from __future__ import annotations
-
 import random
 
 import msgspec

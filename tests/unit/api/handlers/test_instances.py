@@ -1,7 +1,5 @@
 """Instances over HTTP: registration, heartbeats, draining, deregistration and lists."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from typing import Any

@@ -1,7 +1,5 @@
 """Leases, keys and transactions over HTTP."""
 
-from __future__ import annotations
-
 import base64
 from typing import Any
 from urllib.parse import quote

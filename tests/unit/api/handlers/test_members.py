@@ -1,7 +1,5 @@
 """Membership changes and leadership transfer over HTTP: input validation and the calls to Raft."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

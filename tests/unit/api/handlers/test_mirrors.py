@@ -1,7 +1,5 @@
 """Mirrored instances and mirror namespaces over HTTP."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import Any

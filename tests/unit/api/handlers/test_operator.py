@@ -1,7 +1,5 @@
 """Events, cluster status, health, readiness, metrics and DNS lookups over HTTP."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The list and the metrics of outages name the worst services, and only those that the client may read."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """The overview of the web UI is sorted, counted and searched by the node, and follows changes without a scan."""
 
-from __future__ import annotations
-
 import random
 from urllib.parse import urlencode
 

@@ -1,7 +1,5 @@
 """The native API keeps the product's own keys apart from those of users."""
 
-from __future__ import annotations
-
 import base64
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Prometheus HTTP service discovery: the target format, filters, and 503 instead of a misleading empty list."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Bulk registration: each item has the outcome of its single registration."""
 
-from __future__ import annotations
-
 import json
 import logging
 import random

@@ -1,7 +1,5 @@
 """The selection of a service over HTTP."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from typing import Any

@@ -1,7 +1,5 @@
 """The settings for service addresses, and the address of a service, over HTTP."""
 
-from __future__ import annotations
-
 import asyncio
 
 import msgspec

@@ -1,7 +1,5 @@
 """Selection policies and aliases in the service settings, over HTTP."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any

@@ -1,7 +1,5 @@
 """The list and the watch of a service at all sites."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

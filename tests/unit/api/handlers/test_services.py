@@ -1,7 +1,5 @@
 """Namespaces and services over HTTP."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Backup and restore over HTTP. Both are streamed, and a failed restore changes nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -1,7 +1,5 @@
 """Alternative spellings in both APIs and in container settings, and a PUT of what a GET returned."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

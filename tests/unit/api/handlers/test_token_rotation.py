@@ -1,7 +1,5 @@
 """Rotating and extending tokens, through the API and the command line."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Tokens over HTTP: the secret is returned once, every request is checked, and expiry and revocation take effect."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator

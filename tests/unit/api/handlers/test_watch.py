@@ -1,7 +1,5 @@
 """``GET /api/v1/watch`` over HTTP: content, order and resumption."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """``/api/v1/whoami`` tells a client who it is and what it may do."""
 
-from __future__ import annotations
-
 import pytest
 
 from discovery.base.command import PutToken

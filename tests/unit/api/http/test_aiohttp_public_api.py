@@ -1,7 +1,5 @@
 """The product uses no private name of aiohttp, so that it can allow a range of versions (decision 001)."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import re

@@ -1,7 +1,5 @@
 """A request may repeat ``Content-Type``, but no other singleton header, and its body stays as it is."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from typing import Any
 

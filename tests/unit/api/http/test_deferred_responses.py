@@ -1,7 +1,5 @@
 """Small responses are written together in the next loop iteration, and nothing overtakes or drops them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

@@ -1,7 +1,5 @@
 """A draining node tells busy clients to close their connection, so that no request is cut off."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from typing import Any

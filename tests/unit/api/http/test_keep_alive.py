@@ -1,7 +1,5 @@
 """A keep-alive connection serves one request after another, however they are split into packets."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import weakref

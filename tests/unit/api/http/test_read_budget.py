@@ -1,7 +1,5 @@
 """The read scheduler, on a clock that only the readers advance."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 

@@ -1,7 +1,5 @@
 """The request guard rejects cross-site requests and encoded bodies. The rate limiter counts per client."""
 
-from __future__ import annotations
-
 import pytest
 from multidict import CIMultiDict
 

@@ -1,7 +1,5 @@
 """Slow, greedy and malformed clients are limited in time, number and memory, and other clients are still served."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

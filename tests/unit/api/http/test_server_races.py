@@ -1,7 +1,5 @@
 """An error response must not depend on how a request is split into packets, or on a pause of the server."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import time

@@ -1,7 +1,5 @@
 """HTTPS: certificate reloads, client certificates, the handshake timeout and ALPN."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -1,7 +1,5 @@
 """The rules for admitting hosts."""
 
-from __future__ import annotations
-
 import pytest
 
 from discovery.api.join import admission

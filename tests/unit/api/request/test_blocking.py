@@ -1,7 +1,5 @@
 """Blocking queries (``?index=N&wait=``) for every read, over HTTP."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """A client is on the host, behind one of its container bridges, or remote."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from ipaddress import IPv4Address

@@ -1,7 +1,5 @@
 """A cached list renders as the list itself would be encoded."""
 
-from __future__ import annotations
-
 from discovery.api.request.list_cache import build_list
 from discovery.api.schema import views
 from discovery.api.schema.codec import encode

@@ -1,7 +1,5 @@
 """Features of all reads: ETags, compression, and shared responses for blocking queries."""
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import json

@@ -1,7 +1,5 @@
 """The router matches raw paths. It decodes parameters after splitting, and never the rest of a path."""
 
-from __future__ import annotations
-
 import pytest
 
 from discovery.api import integrations

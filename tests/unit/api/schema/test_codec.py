@@ -1,7 +1,5 @@
 """The strict parsers return a value, or an error that names the field and the rule."""
 
-from __future__ import annotations
-
 import json
 import math
 import time

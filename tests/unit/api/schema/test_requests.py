@@ -1,7 +1,5 @@
 """The fast and the strict registration parser must agree."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

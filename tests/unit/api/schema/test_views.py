@@ -1,7 +1,5 @@
 """Records are converted to the JSON that ``docs/reference/api.md`` describes."""
 
-from __future__ import annotations
-
 import json
 
 import msgspec

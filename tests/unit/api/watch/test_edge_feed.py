@@ -1,7 +1,5 @@
 """An edge and its upstream nodes in one process: which states it accepts, and which requests it forwards."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

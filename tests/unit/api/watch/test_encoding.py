@@ -1,7 +1,5 @@
 """Watch encoding: every change of the topic appears once and in order, for any chunk size and format."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from functools import cache

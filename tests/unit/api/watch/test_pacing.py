@@ -1,7 +1,5 @@
 """The cost of feeding many edges, in virtual time and without sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -3,8 +3,6 @@
 There are no sockets. A client is a small buffer that fills quickly and is drained at random.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

@@ -1,7 +1,5 @@
 """A watcher that does not read is skipped, catches up when it reads again, or is terminated with a reason."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

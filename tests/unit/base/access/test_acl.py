@@ -1,7 +1,5 @@
 """Access rules cover exactly their scope, and each permission includes the lower ones."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

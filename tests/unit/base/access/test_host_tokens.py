@@ -1,7 +1,5 @@
 """The names of hosts' tokens, and which of them are left over."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """The join token's text, its roles and the pinned CA."""
 
-from __future__ import annotations
-
 import random
 import time
 

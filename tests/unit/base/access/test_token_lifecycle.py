@@ -1,7 +1,5 @@
 """Rotation, extension and the warnings before expiry."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """The spellings of the external URL."""
 
-from __future__ import annotations
-
 import pytest
 
 from discovery.base.config.loader import load

@@ -1,7 +1,5 @@
 """The options that describe an agent: the datacenter, its address and metadata, its names and the Consul zone."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Loading the configuration: precedence, option names, and the error message of every rule."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Which options a reload applies, and which need a restart."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The spellings of option values in flags, variables and the file."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Hosts files, zone files and extra zones: what they mean, and the error for each mistake."""
 
-from __future__ import annotations
-
 import os
 import random
 import subprocess

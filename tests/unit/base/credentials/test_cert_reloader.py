@@ -1,7 +1,5 @@
 """Certificate reloading: it follows file changes, keeps the old certificate on errors, and warns before expiry."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

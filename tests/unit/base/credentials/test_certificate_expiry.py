@@ -1,7 +1,5 @@
 """The reported expiry of a certificate is that of the first certificate it depends on."""
 
-from __future__ import annotations
-
 import time
 from datetime import UTC, datetime
 

@@ -1,7 +1,5 @@
 """Every client of the HTTP API explains certificate errors, and follows its CA file."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

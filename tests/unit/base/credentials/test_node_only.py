@@ -1,7 +1,5 @@
 """The certificate of a service passes neither as a node's nor as an operator's, whatever names it has."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 import time

@@ -1,7 +1,5 @@
 """Certificate renewal with a simulated clock, and PEM files as editors leave them."""
 
-from __future__ import annotations
-
 import random
 import time
 from pathlib import Path

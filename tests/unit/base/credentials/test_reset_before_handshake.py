@@ -1,7 +1,5 @@
 """A connection that is reset before its TLS handshake leaves no open socket."""
 
-from __future__ import annotations
-
 import os
 import select
 import socket

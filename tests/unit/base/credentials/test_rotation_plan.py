@@ -1,7 +1,5 @@
 """The steps of a rotation, on model nodes that lose orders, change their leader, join and leave."""
 
-from __future__ import annotations
-
 import itertools
 import random
 

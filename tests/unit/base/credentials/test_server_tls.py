@@ -1,7 +1,5 @@
 """Certificate files are validated as a peer would validate them, and each error names its file."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

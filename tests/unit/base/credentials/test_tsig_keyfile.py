@@ -1,7 +1,5 @@
 """TSIG key files, in tsig-keygen format or as a bare secret."""
 
-from __future__ import annotations
-
 import base64
 from pathlib import Path
 

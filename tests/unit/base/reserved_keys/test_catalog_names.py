@@ -1,7 +1,5 @@
 """Mapping of Consul names to registry names: valid names are unchanged, others stay distinct, and keys round-trip."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """The allocation of the overlay's blocks to hosts."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """The table of own keys is complete, and agrees with the manual."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

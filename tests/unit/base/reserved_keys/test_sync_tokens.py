@@ -1,7 +1,5 @@
 """The rules of a Kubernetes sync's token, and finding that token in pasted text."""
 
-from __future__ import annotations
-
 import textwrap
 
 import pytest

@@ -1,7 +1,5 @@
 """The server list: order, spares, the return to a front, and what a client may learn."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

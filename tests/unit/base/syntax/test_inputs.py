@@ -1,7 +1,5 @@
 """The grammar of typed values."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Regular expressions from clients: Go's syntax, no backtracking, and a clear error without the library."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """The number of available CPUs, read from files in the layout of procfs and of both cgroup versions."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

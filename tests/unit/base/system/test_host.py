@@ -1,7 +1,5 @@
 """The names of this machine, and its interfaces."""
 
-from __future__ import annotations
-
 import pytest
 
 from discovery.base.system import host, netlink

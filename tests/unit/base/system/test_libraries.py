@@ -1,7 +1,5 @@
 """Importing a library with less memory changes nothing for the rest of the process."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

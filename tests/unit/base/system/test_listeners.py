@@ -1,7 +1,5 @@
 """The listening sockets of this host, from the real kernel."""
 
-from __future__ import annotations
-
 import errno
 import socket
 import struct

@@ -1,7 +1,5 @@
 """Liveness timestamps in a shared page."""
 
-from __future__ import annotations
-
 import os
 import time
 

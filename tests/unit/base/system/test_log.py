@@ -1,7 +1,5 @@
 """Text and JSON log lines, and protection against forged lines."""
 
-from __future__ import annotations
-
 import io
 import json
 import logging

@@ -1,7 +1,5 @@
 """``discovery.log`` is rotated in place, so that every process keeps writing to it."""
 
-from __future__ import annotations
-
 import os
 import stat
 

@@ -1,7 +1,5 @@
 """This host's address, chosen by interface or network, in the resolver and in each kind of option."""
 
-from __future__ import annotations
-
 import random
 import socket
 import struct

@@ -1,7 +1,5 @@
 """Process facilities: the platform check, the parent-death signal, the private directory and the file limit."""
 
-from __future__ import annotations
-
 import os
 import resource
 import select

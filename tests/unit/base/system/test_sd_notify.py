@@ -1,7 +1,5 @@
 """sd_notify messages on a real datagram socket, and behavior without a reader."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

@@ -1,7 +1,5 @@
 """Who holds a lone worker's socket, and for how long."""
 
-from __future__ import annotations
-
 import os
 import socket
 

@@ -1,7 +1,5 @@
 """System calls, through Python and through the C library, and a check that the product calls only these wrappers."""
 
-from __future__ import annotations
-
 import ctypes
 import gc
 import os

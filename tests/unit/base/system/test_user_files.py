@@ -1,7 +1,5 @@
 """Every kind of file that users write gives the same result, however their editor saved it."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The evidence that NAT is why a tunnel fails."""
 
-from __future__ import annotations
-
 import pytest
 
 from discovery.base import limits

@@ -1,7 +1,5 @@
 """The selection rule for suspect instances."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """``discovery certs``: valid files, file modes, no overwriting, and error messages."""
 
-from __future__ import annotations
-
 import json
 import stat
 import subprocess

@@ -1,7 +1,5 @@
 """Shell completion in real shells."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

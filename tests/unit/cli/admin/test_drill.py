@@ -1,7 +1,5 @@
 """``discovery drill``: confirmation, and graceful interruption that leaves no node frozen or partitioned."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import os
@@ -59,7 +57,7 @@ def run_with_signal(monkeypatch: pytest.MonkeyPatch, number: signal.Signals, tim
         progress("resume n1")
         return "report"
 
-    monkeypatch.setattr(runner, "run_drill", run_drill)
+    monkeypatch.setattr("discovery.cli.admin.drill.run_drill", run_drill)
     monkeypatch.setattr(drill, "_confirm", lambda selection, yes: None)
     return cast(str, drill._run(cast(Any, None), yes=True))
 

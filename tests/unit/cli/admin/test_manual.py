@@ -1,7 +1,5 @@
 """``discovery manual``: the committed man page and references are current and valid."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """``discovery recover``: confirmation, refusals, the copy, and interruption at every disk operation."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import itertools

@@ -1,7 +1,5 @@
 """What ``certs rotate`` prints while it waits. ``integration/test_rotation.py`` runs it against a real node."""
 
-from __future__ import annotations
-
 import pytest
 
 from discovery.cli.admin import rotate

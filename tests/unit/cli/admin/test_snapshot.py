@@ -1,7 +1,5 @@
 """``discovery snapshot``: a saved file is complete and valid, or else it is not written and the error says why."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import http.client

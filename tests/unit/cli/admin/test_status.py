@@ -1,7 +1,5 @@
 """``discovery status``: it queries every node and prints its findings as text or JSON."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import socket

@@ -1,7 +1,5 @@
 """``discovery tokens``: token files, and which node and token ``bootstrap`` uses."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Help output of all commands, and errors as JSON."""
 
-from __future__ import annotations
-
 import json
 import re
 import string

@@ -1,7 +1,5 @@
 """Where the client commands take their servers and token from."""
 
-from __future__ import annotations
-
 import socket
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tables and error messages of the command line."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

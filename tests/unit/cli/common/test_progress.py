@@ -1,7 +1,5 @@
 """The progress line."""
 
-from __future__ import annotations
-
 import io
 import sys
 

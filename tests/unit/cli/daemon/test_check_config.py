@@ -1,7 +1,5 @@
 """``discovery check-config``: effective values with their sources, and all errors at once."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """``discovery health``: it finds the node, or the command of its container, and reports liveness in its exit code."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """``discovery serve`` and ``discovery edge``: how flags become a configuration."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """``discovery upgrade``: its progress output and its errors."""
 
-from __future__ import annotations
-
 import os
 import signal
 from pathlib import Path

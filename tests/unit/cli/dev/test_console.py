@@ -1,7 +1,5 @@
 """What ``discovery dev`` prints, and what it only writes to files."""
 
-from __future__ import annotations
-
 import io
 import logging
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The Procfile runner and the greeting of ``discovery dev``."""
 
-from __future__ import annotations
-
 import io
 import re
 import signal

@@ -1,7 +1,5 @@
 """The drill's DNS client against a real socket."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 

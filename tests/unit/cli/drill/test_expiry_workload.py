@@ -1,7 +1,5 @@
 """Detection of removals when a node truncates its answers to a subset of the addresses."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

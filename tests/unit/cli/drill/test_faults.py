@@ -1,7 +1,5 @@
 """Which observations confirm a fault."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Verification of the Procfile runner's nodes, using a fake ``/proc``. Every check must pass."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The drill's plan file, and the injector that runs its commands."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

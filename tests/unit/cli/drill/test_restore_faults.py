@@ -1,7 +1,5 @@
 """A drill says so if it could not bring a node back."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 

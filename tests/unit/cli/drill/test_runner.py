@@ -1,7 +1,5 @@
 """Scenario selection, usage errors of the drill command, and the cleanup of the drill's keys."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from pathlib import Path

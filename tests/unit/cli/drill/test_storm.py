@@ -1,7 +1,5 @@
 """The load generator, against a local HTTP server."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """The drill's instances against the real API."""
 
-from __future__ import annotations
-
 import asyncio
 
 import aiohttp

@@ -1,7 +1,5 @@
 """Cluster diagnosis: each cause is reported once, with a remedy."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

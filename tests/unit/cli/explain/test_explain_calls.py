@@ -1,7 +1,5 @@
 """``discovery explain`` for calls in the mesh."""
 
-from __future__ import annotations
-
 import pytest
 
 from discovery.cli.explain import target

@@ -1,7 +1,5 @@
 """The pure parts of ``discovery explain``: name parsing, diagnosis and formatting."""
 
-from __future__ import annotations
-
 import random
 import socket
 import threading

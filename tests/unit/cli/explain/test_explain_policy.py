@@ -1,7 +1,5 @@
 """``discovery explain`` under a selection policy: warnings, and the comparison with the host's resolver."""
 
-from __future__ import annotations
-
 from collections import Counter
 from types import SimpleNamespace
 

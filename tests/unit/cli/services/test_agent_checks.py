@@ -1,7 +1,5 @@
 """The check options of ``discovery register``."""
 
-from __future__ import annotations
-
 import pytest
 
 CASES = [

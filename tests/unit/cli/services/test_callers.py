@@ -1,7 +1,5 @@
 """``discovery service set --allow-from``."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from typing import Any

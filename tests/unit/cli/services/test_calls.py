@@ -1,7 +1,5 @@
 """``discovery calls``, and the callers that other commands name."""
 
-from __future__ import annotations
-
 import json
 import time
 

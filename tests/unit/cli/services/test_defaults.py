@@ -1,7 +1,5 @@
 """The address of an instance that is registered without ``--address``."""
 
-from __future__ import annotations
-
 from discovery.cli.services import defaults
 
 

@@ -1,7 +1,5 @@
 """``drain`` and ``maintenance on`` show the effect that the real API computes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

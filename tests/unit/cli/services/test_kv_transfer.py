@@ -1,7 +1,5 @@
 """``kv export`` and ``kv import``: the file format, validation and failures."""
 
-from __future__ import annotations
-
 import base64
 import json
 import random

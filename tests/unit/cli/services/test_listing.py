@@ -1,7 +1,5 @@
 """Commands let the server filter instances, and select the same ones if it cannot."""
 
-from __future__ import annotations
-
 import pytest
 
 UNKNOWN = (400, {"errors": [{"field": "host", "rule": "is unknown"}]})

@@ -1,7 +1,5 @@
 """``discovery run`` as a process: its command, signals and exit code."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import signal

@@ -1,7 +1,5 @@
 """Readiness checks of ``discovery run``: parsing, probing, and the rise and fall thresholds."""
 
-from __future__ import annotations
-
 import socket
 import sys
 import threading

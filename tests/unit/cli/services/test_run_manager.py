@@ -1,7 +1,5 @@
 """The warnings about a unit, and the relay of notifications. ``test_debian_run.py`` uses the real systemd."""
 
-from __future__ import annotations
-
 import os
 import socket
 

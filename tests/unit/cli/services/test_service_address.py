@@ -1,7 +1,5 @@
 """The commands for service addresses."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """``discovery service split`` and the policy options of ``discovery service set``."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from typing import Any

@@ -1,7 +1,5 @@
 """``discovery watch``: each complete batch is delivered once, across failovers."""
 
-from __future__ import annotations
-
 import base64
 import json
 import time

@@ -1,7 +1,5 @@
 """The instances that ``discovery set-address`` finds at a former address of the host."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

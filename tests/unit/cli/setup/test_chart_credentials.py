@@ -1,7 +1,5 @@
 """The chart's container ``setup`` prepares empty volumes, and publishes the credentials."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

@@ -1,7 +1,5 @@
 """The upload of a backup and its CA to a new release of the Helm chart."""
 
-from __future__ import annotations
-
 import io
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A change of address edits only the host's own addresses, and keeps everything else in the file."""
 
-from __future__ import annotations
-
 import tomllib
 from pathlib import Path
 

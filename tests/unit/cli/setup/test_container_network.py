@@ -1,7 +1,5 @@
 """The options ``--container-network`` and ``--environment``, and what adopting them lists."""
 
-from __future__ import annotations
-
 import os
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """What ``--containers`` writes into the configuration of a host, and what ``status`` finds on that host."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import tomllib

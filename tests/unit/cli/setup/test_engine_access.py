@@ -1,7 +1,5 @@
 """Which unit gets the sockets of the container engines."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

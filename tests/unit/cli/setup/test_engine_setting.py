@@ -1,7 +1,5 @@
 """``discovery setup-engine`` on the files of a stand-in host, whose ``systemctl`` only counts restarts."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

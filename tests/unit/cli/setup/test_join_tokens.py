@@ -1,7 +1,5 @@
 """The advice about tokens of nodes that run in Kubernetes."""
 
-from __future__ import annotations
-
 from discovery.base.access.join_token import JoinToken
 from discovery.cli.setup.join_tokens import limitation
 

@@ -1,7 +1,5 @@
 """Undoing a first setup removes only what it created."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from discovery.cli.setup.layout import PRIVATE, Layout, NewFiles, default_layout

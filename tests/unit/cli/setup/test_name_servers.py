@@ -1,7 +1,5 @@
 """The settings that give containers their name servers, and the advice about them."""
 
-from __future__ import annotations
-
 import subprocess
 import textwrap
 

@@ -1,7 +1,5 @@
 """The option ``--overlay``, and the settings of the overlay process."""
 
-from __future__ import annotations
-
 import pytest
 
 from discovery.base.access.join_token import JoinToken

@@ -1,7 +1,5 @@
 """The join secret reaches only a server that the pinned CA vouches for."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import socket

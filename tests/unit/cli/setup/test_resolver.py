@@ -1,7 +1,5 @@
 """The decisions of ``discovery setup-resolver``. tests/drills/test_debian_resolver.py runs it on hosts."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

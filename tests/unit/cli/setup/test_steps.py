@@ -1,7 +1,5 @@
 """The CA and the settings with which ``discovery init`` starts."""
 
-from __future__ import annotations
-
 import ssl
 import stat
 import time

@@ -1,7 +1,5 @@
 """Parsing of Consul check definitions, and their conversion for the check engine."""
 
-from __future__ import annotations
-
 import contextlib
 
 import msgspec

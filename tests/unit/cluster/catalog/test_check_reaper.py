@@ -1,7 +1,5 @@
 """The check reaper: TTL expiry, deregistration of critical services, concurrent writes and invalid records."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """Entries that were stored with cluster-wide IDs, and clusters that had chosen such IDs."""
 
-from __future__ import annotations
-
 import pytest
 
 from discovery.base import feature_levels

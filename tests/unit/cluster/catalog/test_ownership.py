@@ -1,7 +1,5 @@
 """Properties of the rules that choose among the owners of an ID."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 

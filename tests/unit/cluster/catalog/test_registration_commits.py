@@ -1,7 +1,5 @@
 """The commits of a registration: one command without a barrier, right on stale state, and fair under contention."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import itertools

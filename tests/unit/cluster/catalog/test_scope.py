@@ -1,7 +1,5 @@
 """Service and check IDs that belong to agents: replicas, the fallback, host death, addresses and old entries."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator

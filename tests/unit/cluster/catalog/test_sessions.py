@@ -1,7 +1,5 @@
 """The session reaper, and a model-based test of locks in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

@@ -1,7 +1,5 @@
 """Agent and catalog writes are validated and authorized first, decided on current state, and committed together."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

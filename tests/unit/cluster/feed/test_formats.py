@@ -1,7 +1,5 @@
 """The feed to a worker whose copy has another format, and the limits of a copy."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

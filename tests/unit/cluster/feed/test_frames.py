@@ -1,7 +1,5 @@
 """Feed frames: round trips, stream splitting and malformed input."""
 
-from __future__ import annotations
-
 import struct
 
 import msgspec

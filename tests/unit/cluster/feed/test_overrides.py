@@ -1,7 +1,5 @@
 """Overrides between a real hub and a real feed client. A query follows every step of the client."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -1,7 +1,5 @@
 """The feed server: synchronization, visibility of writes, and replacement of lagging workers."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """On a cold start, a worker binds the DNS port only after every worker already on it has a copy."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """Batcher: when it flushes, and that no item is left waiting."""
 
-from __future__ import annotations
-
 import asyncio
 
 from discovery.cluster.lease.batcher import Batcher

@@ -3,8 +3,6 @@
 The first tests run the real registry in virtual time. The last ones use a real Raft member.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

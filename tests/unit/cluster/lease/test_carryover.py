@@ -1,7 +1,5 @@
 """Remaining TTLs pass from one leader's lease clocks to the next."""
 
-from __future__ import annotations
-
 import random
 
 import msgspec

@@ -1,7 +1,5 @@
 """The leader's eviction loop on a real Raft member."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

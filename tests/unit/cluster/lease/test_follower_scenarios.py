@@ -1,7 +1,5 @@
 """Forwarded and relayed heartbeats, and the hand-over of TTLs to the next leader, in virtual time."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """Heartbeats on leaders and followers: their results, and when they are acknowledged."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Heartbeats, evictions and checkpoints at the leader, with their races, in virtual time."""
 
-from __future__ import annotations
-
 import weakref
 
 import pytest

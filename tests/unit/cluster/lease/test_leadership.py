@@ -1,7 +1,5 @@
 """The error for a command that needs a higher feature level names the cause and the remedy."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Lease clocks in virtual time: expiry is never early, at most two buckets late, and restarts after an election."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import pytest

@@ -1,7 +1,5 @@
 """The pause of lease expiry while clients reject the leader's certificate."""
 
-from __future__ import annotations
-
 import pytest
 
 from discovery.cluster.lease.lessor import LeaseClock

@@ -1,7 +1,5 @@
 """A follower without a link to the leader renews its leases through a peer."""
 
-from __future__ import annotations
-
 import asyncio
 
 from discovery.base.errors import NotApplied

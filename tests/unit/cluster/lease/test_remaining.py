@@ -1,7 +1,5 @@
 """The remaining lease times that a follower reports."""
 
-from __future__ import annotations
-
 import asyncio
 
 import msgspec

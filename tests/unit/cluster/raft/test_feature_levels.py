@@ -1,7 +1,5 @@
 """Feature levels: the level rises only when all members support it, and versions that are too old are rejected."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """Membership: how the log, the identity and peers' announcements decide a node's role and the addresses it dials."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Pending calls time out on schedule, regardless of the order in which their deadlines are added."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Fixtures that run complete registries in this process, on Raft members with real sockets and disks."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

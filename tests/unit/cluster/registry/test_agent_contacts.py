@@ -1,7 +1,5 @@
 """Batched heartbeats of edges, and the lag that nodes exchange."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from types import SimpleNamespace

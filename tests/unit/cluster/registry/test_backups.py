@@ -1,7 +1,5 @@
 """A node's backups: timing, retention, the room that they take, and failures."""
 
-from __future__ import annotations
-
 import errno
 import os
 import random

@@ -1,7 +1,5 @@
 """Selection of a new cluster's initial state, and verification of a backup file."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from hypothesis import given

@@ -1,7 +1,5 @@
 """Which host reports the condition ``clock``."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from email.utils import formatdate

@@ -1,7 +1,5 @@
 """Disk errors are reported to peers, appended to quorum errors, and expire."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Below the floor, a write waits briefly for the leader to raise the level, and is otherwise refused as retryable."""
 
-from __future__ import annotations
-
 import pytest
 
 from discovery.base import feature_levels

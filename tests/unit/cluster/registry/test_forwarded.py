@@ -1,7 +1,5 @@
 """A node does not propose a write after the edge that forwarded it has given up."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import time

@@ -1,7 +1,5 @@
 """The loop that all of the leader's background tasks share."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

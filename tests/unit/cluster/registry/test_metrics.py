@@ -1,7 +1,5 @@
 """``/metrics``: Prometheus naming, bounded labels and consistent histograms."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A node as an agent, on real Raft members."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Readiness problems and staleness."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -3,8 +3,6 @@
 Seeded mutations of valid requests go to a real Raft member, through every write route of both APIs and DNS UPDATE.
 """
 
-from __future__ import annotations
-
 import functools
 import json
 import random

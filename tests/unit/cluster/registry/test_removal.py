@@ -1,7 +1,5 @@
 """The removal of a node, on real Raft members."""
 
-from __future__ import annotations
-
 import pytest
 
 from discovery.base import limits

@@ -1,7 +1,5 @@
 """A restore on real Raft members switches every node, its workers and the lease clocks in one step."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

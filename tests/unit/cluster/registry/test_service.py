@@ -1,7 +1,5 @@
 """The Registry facade on a real Raft member: writes, failures, visibility, leases and staleness."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

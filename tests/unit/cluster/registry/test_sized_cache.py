@@ -1,7 +1,5 @@
 """The cache keeps the most recently used values that fit."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Topics: the subscribers that a change affects, compared with a naive search, and monotonic indexes."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 from hypothesis import given

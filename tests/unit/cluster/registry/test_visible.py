@@ -1,7 +1,5 @@
 """``?visible=cluster`` for writes that do not affect DNS waits for other nodes to apply them, not for workers."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Waiters: woken only by their topic, in batches, and released at shutdown."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """The queues of conflicting writes: order, independence, timeouts and cancellation."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

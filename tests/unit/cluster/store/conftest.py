@@ -1,7 +1,5 @@
 """Fixtures that apply commands to a store as a log would."""
 
-from __future__ import annotations
-
 import importlib.util
 from collections.abc import Callable
 from pathlib import Path

@@ -4,8 +4,6 @@ It uses plain dictionaries, finds a lease's attachments by scanning everything, 
 a copy. It is slow, but too simple to share the store's bugs.
 """
 
-from __future__ import annotations
-
 import copy
 
 import msgspec

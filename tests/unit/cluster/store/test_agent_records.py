@@ -1,7 +1,5 @@
 """The records of agents in the eviction brake, in restores, in quotas and in operations on all keys."""
 
-from __future__ import annotations
-
 import random
 
 import msgspec

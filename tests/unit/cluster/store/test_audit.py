@@ -1,7 +1,5 @@
 """The audit trail records what really changed, stays bounded, and survives snapshots, restores and recoveries."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

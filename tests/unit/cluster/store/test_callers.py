@@ -1,7 +1,5 @@
 """The callers of a service in the mesh (``allow_from``), which need feature level 12."""
 
-from __future__ import annotations
-
 import pytest
 
 from discovery.base import command as c

@@ -3,8 +3,6 @@
 CPU times are printed (``pytest -s``) and loosely bounded. They catch a wrong order of growth, not a slow machine.
 """
 
-from __future__ import annotations
-
 import gc
 import random
 import time

@@ -1,7 +1,5 @@
 """Failures of the state machine are reworded for users, while the replicated text stays as it is."""
 
-from __future__ import annotations
-
 import pytest
 
 from discovery.base import limits

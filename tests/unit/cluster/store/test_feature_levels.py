@@ -1,7 +1,5 @@
 """A command has no effect below its feature level, on every node and version alike."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """Marks in the state machine: who gets one, what ends it, and what it must leave alone."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from msgspec.structs import replace

@@ -3,8 +3,6 @@
 Hypothesis generates short logs and shrinks failures. ``test_random_walks.py`` covers long logs.
 """
 
-from __future__ import annotations
-
 from unittest import mock
 
 from hypothesis import HealthCheck, given, settings

@@ -1,7 +1,5 @@
 """Policies, aliases, hosts and localities, which need feature level 10."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from msgspec.structs import replace

@@ -3,8 +3,6 @@
 They complement the short logs of ``test_model.py``. A failure reports its seed.
 """
 
-from __future__ import annotations
-
 import random
 from unittest import mock
 

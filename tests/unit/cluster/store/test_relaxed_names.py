@@ -1,7 +1,5 @@
 """Underscores in names and long port names, which need feature level 9."""
 
-from __future__ import annotations
-
 import pytest
 
 from discovery.base import command as c

@@ -1,7 +1,5 @@
 """The service settings ``max_addresses`` and ``service_address``, each of which needs a feature level."""
 
-from __future__ import annotations
-
 import pytest
 
 from discovery.base import command as c

@@ -1,7 +1,5 @@
 """Mirror namespaces, mirrored instances and failover lists, which need feature level 11."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Liveness of a process by pid and start time, and of the processes in a network namespace."""
 
-from __future__ import annotations
-
 import os
 import resource
 import select

@@ -1,7 +1,5 @@
 """Listing the addresses of a network namespace, and parsing netlink messages."""
 
-from __future__ import annotations
-
 import os
 import socket
 import struct

@@ -1,7 +1,5 @@
 """Exit detection with pidfds, pid reuse, and the OOM kill counter."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

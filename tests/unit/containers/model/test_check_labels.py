@@ -1,7 +1,5 @@
 """The checks that ``discovery.check.`` labels define."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

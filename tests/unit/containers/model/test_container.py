@@ -1,7 +1,5 @@
 """Parsing of container inspections. Missing and malformed fields are treated as empty."""
 
-from __future__ import annotations
-
 import signal
 from datetime import UTC, datetime
 from typing import Any

@@ -1,7 +1,5 @@
 """The desired registrations of a container: addresses, names and status."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Parsing and validation of a single service's labels."""
 
-from __future__ import annotations
-
 from ipaddress import ip_address
 
 import pytest

@@ -1,7 +1,5 @@
 """The services, names and callers of private projects."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """The services of containers without a service label: Compose, Swarm, Registrator, and the reasons for skipping."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Containers with several services: how labels are split, and which label an error names."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

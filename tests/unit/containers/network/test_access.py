@@ -1,7 +1,5 @@
 """How the overlay describes the containers and callers of private projects."""
 
-from __future__ import annotations
-
 from ipaddress import IPv4Network
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """How the claims of containers get their cluster addresses."""
 
-from __future__ import annotations
-
 import pytest
 
 from discovery.containers.model.desired import Claim

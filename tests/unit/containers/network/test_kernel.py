@@ -1,7 +1,5 @@
 """When the overlay changes the kernel's configuration. The programs that it runs are stand-ins."""
 
-from __future__ import annotations
-
 import json
 from ipaddress import IPv4Network
 from unittest.mock import Mock

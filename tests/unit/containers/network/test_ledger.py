@@ -1,7 +1,5 @@
 """The assignment of a block's addresses to containers."""
 
-from __future__ import annotations
-
 import random
 
 import msgspec

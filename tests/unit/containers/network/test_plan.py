@@ -1,7 +1,5 @@
 """When a host has a tunnel, and to whom."""
 
-from __future__ import annotations
-
 from ipaddress import IPv4Network
 
 import pytest

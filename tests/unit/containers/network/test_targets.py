@@ -1,7 +1,5 @@
 """Which containers and ports the overlay maps."""
 
-from __future__ import annotations
-
 from ipaddress import IPv4Network
 
 import pytest

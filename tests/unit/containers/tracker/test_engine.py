@@ -1,7 +1,5 @@
 """The client of an engine: its requests, and the parsing of the event stream."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

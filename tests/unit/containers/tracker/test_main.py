@@ -1,7 +1,5 @@
 """The whole agent, run in this process: its HTTP listener, its options and how it exits."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

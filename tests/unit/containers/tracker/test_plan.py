@@ -1,7 +1,5 @@
 """The planner: the next action for each instance, and convergence for any order of events."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """The tracker's search for dead and hung containers. The test's own process stands in for a container."""
 
-from __future__ import annotations
-
 import errno
 import ipaddress
 import os

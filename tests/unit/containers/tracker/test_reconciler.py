@@ -1,7 +1,5 @@
 """The reconciler against the real API: it converges despite failures and conflicts."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import AsyncIterator

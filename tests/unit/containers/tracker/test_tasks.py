@@ -1,7 +1,5 @@
 """The agent's background tasks: waiting, cancellation and exception propagation."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

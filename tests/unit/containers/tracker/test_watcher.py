@@ -1,7 +1,5 @@
 """The engine watcher against a fake engine that hangs, drops events and misreports state. Processes are real."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -1,7 +1,5 @@
 """The races between an engine's events, its inspections and the kernel's reports, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

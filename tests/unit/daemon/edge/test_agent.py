@@ -1,7 +1,5 @@
 """The identity of an edge, and the connection over which it renews its lease."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import uuid

@@ -1,7 +1,5 @@
 """The edge's saved state, which lets it start while no node is reachable."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """An edge confirms a strong read with any node that can."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """The delay of a feed's frames, measured without comparing two clocks."""
 
-from __future__ import annotations
-
 import pytest
 
 from discovery.daemon.edge.feed_client import Transit

@@ -1,7 +1,5 @@
 """The node's end of the control channel."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

@@ -1,7 +1,5 @@
 """The condition of a host that has lost an address."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """An edge's preflight check asks the running edge for the level of its cluster."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The conditions about stored rules that protect nothing."""
 
-from __future__ import annotations
-
 import shlex
 
 from discovery.base import conditions

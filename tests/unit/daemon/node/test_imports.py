@@ -4,8 +4,6 @@ Between ``pip install`` and ``discovery upgrade``, an old process runs with the 
 could then fail or load incompatible code.
 """
 
-from __future__ import annotations
-
 import ast
 from pathlib import Path
 

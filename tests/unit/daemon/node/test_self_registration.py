@@ -1,7 +1,5 @@
 """A node's registration of itself in the catalog."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

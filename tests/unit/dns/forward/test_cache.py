@@ -1,7 +1,5 @@
 """The forwarding cache: TTLs, stale responses and size limits."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """The forwarder in virtual time: upstream selection, retries, stale responses, loops and limits."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """The forward handler: upstream entries, resolv.conf reloading, and decoding of sender addresses."""
 
-from __future__ import annotations
-
 import os
 import socket
 import struct

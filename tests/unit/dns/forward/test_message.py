@@ -1,7 +1,5 @@
 """Encoding of upstream queries, and matching and parsing of upstream responses."""
 
-from __future__ import annotations
-
 import random
 
 import dnslib

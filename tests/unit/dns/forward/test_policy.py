@@ -1,7 +1,5 @@
 """The forwarding policy: which names are forwarded, to which zone, and for which clients."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

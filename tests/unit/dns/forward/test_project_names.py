@@ -1,7 +1,5 @@
 """What a name means on hosts with private projects, and in environments."""
 
-from __future__ import annotations
-
 import dnslib
 import pytest
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Short names such as ``web`` and ``web.shop``, through the responder and the forwarder, with a scripted upstream."""
 
-from __future__ import annotations
-
 import pytest
 
 from discovery.base import limits

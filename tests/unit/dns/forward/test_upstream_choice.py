@@ -1,7 +1,5 @@
 """Which upstream gets a name, and what the client gets: the real handler, with a transport that sends nothing."""
 
-from __future__ import annotations
-
 import os
 
 import dnslib

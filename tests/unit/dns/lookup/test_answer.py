@@ -1,7 +1,5 @@
 """The records of the zone, as a table of queries and expected responses. See ``docs/reference/dns.md``."""
 
-from __future__ import annotations
-
 import pytest
 
 from discovery.base.model import Port, Service

@@ -1,7 +1,5 @@
 """CNAME loops: a name in one gets the addresses of its instances' nodes, and no response holds one."""
 
-from __future__ import annotations
-
 import random
 
 import dnslib

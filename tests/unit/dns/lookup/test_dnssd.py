@@ -1,7 +1,5 @@
 """DNS-SD (RFC 6763): browsing from a namespace to its service types and their instances."""
 
-from __future__ import annotations
-
 import dns.message
 import dns.rdatatype
 import pytest

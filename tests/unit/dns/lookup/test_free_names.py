@@ -1,7 +1,5 @@
 """Aliases, static records and extra zones, through the responder with its caches and through the resolver."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Instances whose address is a host name: their records, caching and transfers."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import dnslib

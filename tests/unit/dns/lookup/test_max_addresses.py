@@ -1,7 +1,5 @@
 """A service's own limit on the records of its A and AAAA answers."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """Selection policies in DNS: which instances are served, and how often."""
 
-from __future__ import annotations
-
 import itertools
 import random
 import struct

@@ -1,7 +1,5 @@
 """The metadata that TXT records show, on each path that has them."""
 
-from __future__ import annotations
-
 import pytest
 
 from discovery.base.model import Mirror

@@ -1,7 +1,5 @@
 """The resolver behind ``GET /api/v1/resolve``."""
 
-from __future__ import annotations
-
 import pytest
 
 from discovery.base.errors import InvalidInput

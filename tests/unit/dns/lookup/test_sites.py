@@ -1,7 +1,5 @@
 """Several sites in DNS: failover, the cluster set, and sites and mirrored nodes in the Consul zone."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Iterator, Sequence

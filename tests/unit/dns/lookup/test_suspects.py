@@ -1,7 +1,5 @@
 """Suspect instances in every form of DNS name."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """SVCB and HTTPS records, parsed with dnspython."""
 
-from __future__ import annotations
-
 import dns.message
 import dns.rdatatype
 import pytest

@@ -1,7 +1,5 @@
 """Tag queries in the main zone."""
 
-from __future__ import annotations
-
 import itertools
 import random
 import struct

@@ -1,7 +1,5 @@
 """Names with underscores in both zones, through the caches and the fast path."""
 
-from __future__ import annotations
-
 import dnslib
 import pytest
 

@@ -1,7 +1,5 @@
 """SRV records for ports without a name."""
 
-from __future__ import annotations
-
 import random
 
 import dns.message

@@ -1,7 +1,5 @@
 """DNS cookies: the RFC 9018 format, validation and expiry."""
 
-from __future__ import annotations
-
 import ipaddress
 
 import pytest

@@ -1,7 +1,5 @@
 """EDNS options and compliance (RFC 6891, and the tests at ednscomp.isc.org)."""
 
-from __future__ import annotations
-
 import struct
 
 import dns.edns

@@ -1,7 +1,5 @@
 """The wire codec: rejection of invalid queries, size limits, and parsing by dnslib and dnspython."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 import struct

@@ -1,7 +1,5 @@
 """Domain names: the wire and text formats, the zone's grammar, and instance labels."""
 
-from __future__ import annotations
-
 import contextlib
 
 import pytest

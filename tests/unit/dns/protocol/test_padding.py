@@ -1,7 +1,5 @@
 """EDNS padding, the HTTP cache lifetime of a response, and transfer detection."""
 
-from __future__ import annotations
-
 import dns.message
 import dnslib
 import pytest

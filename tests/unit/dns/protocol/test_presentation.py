@@ -1,7 +1,5 @@
 """The presentation format of RDATA, and the types for which dnslib's own text cannot be used."""
 
-from __future__ import annotations
-
 from ipaddress import ip_address
 
 import dns.rdata

@@ -1,7 +1,5 @@
 """TSIG, checked against dnspython in both directions."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import time

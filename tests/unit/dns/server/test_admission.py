@@ -1,7 +1,5 @@
 """Strangers get nothing from the zones on any path, and a persistent one is reported."""
 
-from __future__ import annotations
-
 import random
 
 import dns.edns

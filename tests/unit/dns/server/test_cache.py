@@ -1,7 +1,5 @@
 """The response cache: invalidation, rotation and size limits."""
 
-from __future__ import annotations
-
 import tracemalloc
 
 import pytest

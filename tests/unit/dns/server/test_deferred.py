@@ -1,7 +1,5 @@
 """The first queries of a large service wait while its indexes are built in steps."""
 
-from __future__ import annotations
-
 import random
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """The fast path and the caches must return the same bytes as the general path."""
 
-from __future__ import annotations
-
 import random
 import struct
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The worker's feed client, tested against a fake node in the same thread with a fake clock."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """A worker that applies changes one by one, with warm caches, answers like one that has just loaded the state."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """The query log, on the sockets of a worker that runs in this process."""
 
-from __future__ import annotations
-
 import json
 import logging
 import socket

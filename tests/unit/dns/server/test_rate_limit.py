@@ -1,7 +1,5 @@
 """Response rate limiting: limits, slip responses, exemptions, cookies and cost."""
 
-from __future__ import annotations
-
 import ipaddress
 import random
 import struct

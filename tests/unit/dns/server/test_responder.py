@@ -1,7 +1,5 @@
 """The responder's handling of flags, EDNS, classes and errors."""
 
-from __future__ import annotations
-
 import struct
 
 import dnslib

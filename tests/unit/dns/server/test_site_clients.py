@@ -1,7 +1,5 @@
 """Which clients get the zones and may use forwarding by default."""
 
-from __future__ import annotations
-
 from discovery.base.traffic.hosts import Host, HostNetwork, Hosts
 from discovery.dns.server.site_clients import SiteClients
 from discovery.dns.zone.settings import FORWARD_CLIENTS

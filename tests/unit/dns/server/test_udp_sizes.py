@@ -1,7 +1,5 @@
 """Loopback clients get large UDP responses, and no cache passes one to another client."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import dnslib

@@ -1,7 +1,5 @@
 """Forwarded names and queries with cookies are served without parsing, and get the responses of the general path."""
 
-from __future__ import annotations
-
 import random
 import tracemalloc
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Extraction of DNS queries from DoH requests, and the errors for invalid requests."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 

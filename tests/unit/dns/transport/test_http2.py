@@ -1,7 +1,5 @@
 """The HTTP/2 layer of DoH, tested against h2's client side."""
 
-from __future__ import annotations
-
 import gc
 import weakref
 

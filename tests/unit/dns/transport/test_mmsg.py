@@ -1,7 +1,5 @@
 """Batched and plain UDP I/O on real loopback sockets."""
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import mmap

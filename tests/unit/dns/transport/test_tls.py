@@ -1,7 +1,5 @@
 """Certificate reloading for encrypted DNS, and the time slices of the nested loop."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The incrementally updated zone, compared with a rebuilt one and with a naive model."""
 
-from __future__ import annotations
-
 import ipaddress
 
 import dnslib

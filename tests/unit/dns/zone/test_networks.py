@@ -1,7 +1,5 @@
 """Client networks: matching, address filtering, and separation of cached responses."""
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Overrides in a zone: queries see them, and transfers do not."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

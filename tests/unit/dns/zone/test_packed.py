@@ -1,7 +1,5 @@
 """Packed services: equivalence with resident ones, the budget of their indexes, and fair rotation."""
 
-from __future__ import annotations
-
 import gc
 import ipaddress
 import random

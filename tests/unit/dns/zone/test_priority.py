@@ -1,7 +1,5 @@
 """A response that cannot hold every instance holds those with the best priority."""
 
-from __future__ import annotations
-
 import random
 from ipaddress import IPv4Address
 

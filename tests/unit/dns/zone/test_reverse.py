@@ -1,7 +1,5 @@
 """Reverse names, reverse zones and the index of addresses."""
 
-from __future__ import annotations
-
 import ipaddress
 import random
 

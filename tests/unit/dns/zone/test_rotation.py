@@ -1,7 +1,5 @@
 """The round-robin set and its TTL multiset."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """The plot on the performance page."""
 
-from __future__ import annotations
-
 import re
 from xml.etree import ElementTree
 

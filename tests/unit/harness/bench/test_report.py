@@ -1,7 +1,5 @@
 """Tables and goals of benchmark reports."""
 
-from __future__ import annotations
-
 import math
 import re
 import subprocess

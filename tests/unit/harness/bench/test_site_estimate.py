@@ -1,7 +1,5 @@
 """The calculation of how much many sites can mirror."""
 
-from __future__ import annotations
-
 from discovery.base import limits
 from harness.bench.site_estimate import OTHERS, OWN, Costs, Usage, mirrored_per_site
 

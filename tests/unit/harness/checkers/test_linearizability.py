@@ -1,7 +1,5 @@
 """The linearizability checker accepts histories that an atomic store can produce, and rejects all others."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable
 from pathlib import Path

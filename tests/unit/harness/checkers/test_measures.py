@@ -1,7 +1,5 @@
 """The summary of a test's measurements."""
 
-from __future__ import annotations
-
 from harness.checkers.measures import distribution
 
 

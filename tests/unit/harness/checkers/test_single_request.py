@@ -1,7 +1,5 @@
 """The single-request client never retries, and distinguishes unsent requests from unknown outcomes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

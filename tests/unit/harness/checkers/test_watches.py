@@ -1,7 +1,5 @@
 """The watch checker accepts correct event streams and rejects incorrect ones."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Requirements of system tests, and how the test suites treat them."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

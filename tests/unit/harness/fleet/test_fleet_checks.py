@@ -1,7 +1,5 @@
 """The fleet test's plans are reproducible, and its checks notice what they must."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

@@ -1,7 +1,5 @@
 """The load of the soak test, compared with the limits of the tables that it fills."""
 
-from __future__ import annotations
-
 from discovery.base import limits
 from harness.soak import churn
 from harness.soak.runner import ROUNDS_PER_S

@@ -1,7 +1,5 @@
 """The soak test's measure of the heap in use."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """The verdict of the soak test."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Which instances a host marks, given its sockets."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

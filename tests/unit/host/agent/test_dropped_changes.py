@@ -1,7 +1,5 @@
 """The advice about changes that a host has given up delivering."""
 
-from __future__ import annotations
-
 import pytest
 
 from discovery.host.agent.dropped_changes import DroppedChanges

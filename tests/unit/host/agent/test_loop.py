@@ -1,7 +1,5 @@
 """The loop that registers and renews an agent."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 

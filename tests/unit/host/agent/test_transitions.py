@@ -1,7 +1,5 @@
 """Each row of the table of states and events in ``agent.transitions``, with a real store and no agent."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import re

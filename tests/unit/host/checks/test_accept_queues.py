@@ -1,7 +1,5 @@
 """Which ports count as stalled, for simulated servers and callers."""
 
-from __future__ import annotations
-
 import itertools
 import random
 

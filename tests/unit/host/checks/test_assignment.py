@@ -1,7 +1,5 @@
 """Properties of check assignment and probe timing."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

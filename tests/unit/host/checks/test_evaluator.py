@@ -1,7 +1,5 @@
 """Which results an agent may report for a check."""
 
-from __future__ import annotations
-
 import pytest
 
 from discovery.base.model import Check

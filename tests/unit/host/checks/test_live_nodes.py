@@ -1,7 +1,5 @@
 """The leader broadcasts the list of live nodes, and each node trusts it for a limited time."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """Probes against local servers, most of which misbehave. A probe is bounded in time and in bytes read."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import resource

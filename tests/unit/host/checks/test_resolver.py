@@ -1,7 +1,5 @@
 """The resolver of check targets shares, caches and limits its lookups."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 

@@ -1,7 +1,5 @@
 """The check runner: which leases it renews, and how many TLS probes it starts."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """The scheduler in virtual time: several nodes share one store, while targets and nodes fail and recover."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict, deque
 
 import msgspec

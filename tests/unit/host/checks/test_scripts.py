@@ -1,7 +1,5 @@
 """Script checks: results, limits, what a command inherits, and that none of its processes is left behind."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

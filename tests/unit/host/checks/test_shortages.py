@@ -1,7 +1,5 @@
 """A probe that this host lacks the resources for says nothing about its target."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

@@ -1,7 +1,5 @@
 """The detection of dead hosts on a simulated network. All times are virtual."""
 
-from __future__ import annotations
-
 import pytest
 
 from discovery.host.liveness.host_detector import FLAP_HOLD_S, UNLOCATED_S, HostDetector, Report

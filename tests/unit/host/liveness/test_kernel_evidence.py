@@ -1,7 +1,5 @@
 """Probes and the TCP state of feeds, with the test's own sockets on loopback."""
 
-from __future__ import annotations
-
 import errno
 import socket
 from contextlib import closing

@@ -1,7 +1,5 @@
 """The options of the Consul zone: ``only_passing`` and several names."""
 
-from __future__ import annotations
-
 import random
 
 import dnslib

@@ -1,7 +1,5 @@
 """The Consul zone: its records, and that cached and uncached responses agree."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import dnslib

@@ -1,7 +1,5 @@
 """The placeholders of prepared query templates."""
 
-from __future__ import annotations
-
 import pytest
 
 from discovery.base.reserved_keys.prepared_queries import TemplateError, render_template

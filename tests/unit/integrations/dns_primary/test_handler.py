@@ -1,7 +1,5 @@
 """The TSIG handler: robustness against any packet, and authorization of updates."""
 
-from __future__ import annotations
-
 import base64
 import socket
 import struct

@@ -1,7 +1,5 @@
 """No transfer holds a CNAME loop, and IXFR follows loops as they form and break."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

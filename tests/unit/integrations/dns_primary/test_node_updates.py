@@ -1,7 +1,5 @@
 """Dynamic updates on a real Raft member: prerequisites hold when a message is applied, not only when it is read."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 

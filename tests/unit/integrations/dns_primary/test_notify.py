@@ -1,7 +1,5 @@
 """The NOTIFY schedule, in virtual time."""
 
-from __future__ import annotations
-
 import itertools
 import math
 

@@ -1,7 +1,5 @@
 """AXFR and IXFR, compared with the responses that the same zone gives to queries."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 import dnslib

@@ -1,7 +1,5 @@
 """Selection policies and aliases in zone transfers."""
 
-from __future__ import annotations
-
 import random
 
 from discovery.base.model import Policy, Service

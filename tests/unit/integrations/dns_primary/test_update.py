@@ -1,7 +1,5 @@
 """Planning of dynamic updates, with messages built by dnspython and a fake registry."""
 
-from __future__ import annotations
-
 import contextlib
 
 import dns.update

@@ -1,7 +1,5 @@
 """The cache of encoded endpoints: equal to a fresh encoding, incremental, bounded, and behind authorization."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

@@ -1,7 +1,5 @@
 """``discovery xds bootstrap``: the documents that it prints, and the options that it rejects."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The selection policy in endpoint assignments: where Envoy and gRPC send traffic, and what a change costs."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import Mock
 

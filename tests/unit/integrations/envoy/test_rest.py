@@ -1,7 +1,5 @@
 """Endpoints for Envoy over REST: names, health, priorities, versions and limits."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The Eureka API, with a client that applies deltas as the Java client does."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import copy

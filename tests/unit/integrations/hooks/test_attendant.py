@@ -1,7 +1,5 @@
 """The attendant in a thread: isolation between containers, and races between registration and deregistration."""
 
-from __future__ import annotations
-
 import errno
 import logging
 import os

@@ -1,7 +1,5 @@
 """The CNI plugin's protocol behavior: results, errors, and that only ``required`` lets it stop a container."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

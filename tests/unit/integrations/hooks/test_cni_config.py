@@ -1,7 +1,5 @@
 """Parsing and validation of the CNI plugin's network configuration."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

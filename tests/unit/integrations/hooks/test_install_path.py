@@ -1,7 +1,5 @@
 """Hook files, units and the manual name the programs where the documented installation puts them."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The OCI hook: the records that it writes, and that it always exits with 0 in time."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

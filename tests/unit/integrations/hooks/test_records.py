@@ -1,7 +1,5 @@
 """The record directory shared by the hooks and the attendant."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

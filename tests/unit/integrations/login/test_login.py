@@ -1,7 +1,5 @@
 """Logins with a JWT through both APIs, and the issuers that they depend on."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import hmac

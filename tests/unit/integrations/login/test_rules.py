@@ -1,7 +1,5 @@
 """Which permissions the claims of a JWT get."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Every part of a sync logs each reason once per outage, because the errors of one fault often alternate."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

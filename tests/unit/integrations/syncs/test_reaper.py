@@ -1,7 +1,5 @@
 """The cleanup after dead syncs, against the real state machine."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """What the list of syncs says about an export to Kubernetes."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

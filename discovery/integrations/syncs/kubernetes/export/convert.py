@@ -4,8 +4,6 @@ A service becomes a ClusterIP Service without a selector, and EndpointSlices. A 
 route. The name of every object but the main Service ends with a digest, so that services do not compete for names.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections import Counter, defaultdict

@@ -1,7 +1,5 @@
 """The export's copies of one namespace in the registry and in Kubernetes. Each queues the services that change."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple, Protocol

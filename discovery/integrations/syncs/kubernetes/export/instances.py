@@ -1,7 +1,5 @@
 """Read what the export needs of an instance, and of the settings of its service, from the API. No I/O."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from collections import Counter

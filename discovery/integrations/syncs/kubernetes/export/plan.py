@@ -5,8 +5,6 @@ selector. No other is written or referred to. What must outlive the process is i
 continue after any other.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import math

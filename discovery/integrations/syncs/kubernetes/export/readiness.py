@@ -3,8 +3,6 @@
 A slice serves callers in all places, so the rule gets no client position.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple

@@ -5,8 +5,6 @@ therefore has one port, and keeps its endpoints. Only an obsolete slice, such as
 pass them on.
 """
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Show an export in ``discovery sync status`` and in the metrics, with the keys that every sync uses."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Iterator, Sequence

@@ -5,8 +5,6 @@ catch up with a strong read. The write requires that the object is unchanged, so
 what it overwrites. A replica that cannot read the registry writes nothing.
 """
 
-from __future__ import annotations
-
 import functools
 import logging
 import math

@@ -1,7 +1,5 @@
 """Evaluation of a drill. Every measure has a passing and a failing case."""
 
-from __future__ import annotations
-
 import pytest
 
 from discovery.cli.drill.report.evaluation import Limits, Measure, Observations, Removal, evaluate, lateness_goal

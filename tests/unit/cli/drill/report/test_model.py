@@ -1,7 +1,5 @@
 """Building a report from observations, and rendering it as text, JSON and HTML."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Sequence

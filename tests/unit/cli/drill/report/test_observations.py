@@ -1,7 +1,5 @@
 """Interval arithmetic on a drill's observations, and what those of an edge's partition mean."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Which commands an operator must run for firewalld. tests/drills/test_debian_firewalls.py uses the real program."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from ipaddress import ip_address, ip_network
 

@@ -1,7 +1,5 @@
 """The traffic that follows from a host's configuration."""
 
-from __future__ import annotations
-
 from ipaddress import ip_address, ip_interface
 
 import msgspec

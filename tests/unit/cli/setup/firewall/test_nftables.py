@@ -1,7 +1,5 @@
 """The commands for an nftables ruleset, compared with what the kernel does in a network namespace."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Which commands an operator must run for ufw. tests/drills/test_debian_names.py uses the real program."""
 
-from __future__ import annotations
-
 from ipaddress import ip_address, ip_network
 
 import pytest

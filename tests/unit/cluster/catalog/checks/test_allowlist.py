@@ -1,7 +1,5 @@
 """Allowed check targets: private networks by default, and never metadata or other special addresses."""
 
-from __future__ import annotations
-
 import pytest
 
 from discovery.base.reserved_keys.agents import Caller

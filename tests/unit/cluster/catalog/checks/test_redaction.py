@@ -1,7 +1,5 @@
 """The query strings of checks in stored outputs and records."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Unmodified PySyncObj nodes on an in-memory transport, which the hazard tests use to reproduce each failure."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The commit index reaches the disk even when no further write follows."""
 
-from __future__ import annotations
-
 import pytest
 
 from harness.fakes.raft_network import FakeNetwork

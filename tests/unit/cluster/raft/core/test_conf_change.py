@@ -1,7 +1,5 @@
 """Membership changes at run time: hazards 6, 15, 20 and 22, learners, removal, and wiped nodes."""
 
-from __future__ import annotations
-
 import contextlib
 
 import msgspec

@@ -1,7 +1,5 @@
 """A node's staleness is the time since it was last known to hold everything committed."""
 
-from __future__ import annotations
-
 import pytest
 
 from discovery.base.errors import Unavailable

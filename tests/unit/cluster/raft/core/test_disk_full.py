@@ -1,7 +1,5 @@
 """A full disk or a failed sync: the node stays safe, does not disturb the cluster, and recovers automatically."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import random

@@ -1,7 +1,5 @@
 """Engine durability across restarts, snapshots and transfers, and the conditions that stop a node."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """Normal operation of the engine: elections, replication, reads and leadership transfer."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import msgspec

@@ -1,7 +1,5 @@
 """Hazards 16-25 of docs/internals/raft.md: each occurs with its guard removed, and not with the guard in place."""
 
-from __future__ import annotations
-
 import random
 
 import msgspec

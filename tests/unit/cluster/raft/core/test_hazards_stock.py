@@ -1,7 +1,5 @@
 """Hazards 1-14 of docs/internals/raft.md: each occurs in unmodified PySyncObj, and not in this package."""
 
-from __future__ import annotations
-
 import os
 import random
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The messages and passes that a commit or a read saves, and the cases in which it must not save them."""
 
-from __future__ import annotations
-
 import pytest
 
 from discovery.base.errors import Unavailable

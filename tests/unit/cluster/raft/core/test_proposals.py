@@ -1,7 +1,5 @@
 """Pending proposals: deadlines and memory use."""
 
-from __future__ import annotations
-
 import tracemalloc
 
 import pytest

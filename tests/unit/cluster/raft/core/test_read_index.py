@@ -1,7 +1,5 @@
 """Leadership confirmation rounds across membership changes."""
 
-from __future__ import annotations
-
 from discovery.cluster.raft.core.read_index import Confirmation, ConfirmationRounds
 
 WAITER = Confirmation("token")

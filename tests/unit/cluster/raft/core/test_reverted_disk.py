@@ -1,7 +1,5 @@
 """A node that starts from an older copy of its data directory (hazard 26)."""
 
-from __future__ import annotations
-
 import copy
 
 import pytest

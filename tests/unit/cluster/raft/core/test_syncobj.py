@@ -1,7 +1,5 @@
 """PySyncObj is contained: one module uses its private names, its source is pinned, and it cannot unpickle."""
 
-from __future__ import annotations
-
 import ast
 import re
 import subprocess

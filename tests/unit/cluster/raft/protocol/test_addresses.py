@@ -1,7 +1,5 @@
 """Address mismatches, and the configuration change that corrects them."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """The admission of empty nodes, under random losses, removals and requests."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 

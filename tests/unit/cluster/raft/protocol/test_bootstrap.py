@@ -1,7 +1,5 @@
 """Bootstrap happens exactly once, and only members with their original data directory count."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from hypothesis import given, settings

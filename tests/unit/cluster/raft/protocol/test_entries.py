@@ -1,7 +1,5 @@
 """Entry encoding and log time, which never decreases and is bounded by the elapsed time (decision 10)."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

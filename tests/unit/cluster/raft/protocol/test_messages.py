@@ -1,7 +1,5 @@
 """Peer messages, frames and entries: round trips, and rejection of invalid input."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """The data directory belongs to one node and one process, and a damaged identity stops the node."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

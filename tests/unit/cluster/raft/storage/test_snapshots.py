@@ -1,7 +1,5 @@
 """Snapshot files: a committed one is read back intact or rejected, and an uncommitted one leaves no trace."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

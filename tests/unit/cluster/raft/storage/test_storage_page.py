@@ -1,7 +1,5 @@
 """docs/internals/storage.md matches the code: sizes, magic numbers, layouts and examples."""
 
-from __future__ import annotations
-
 import random
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The write-ahead log: completed writes are recovered, torn ones are dropped entirely, and damage is rejected."""
 
-from __future__ import annotations
-
 import random
 import time
 

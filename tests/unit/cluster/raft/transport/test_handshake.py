@@ -1,7 +1,5 @@
 """The peer handshake and frame tags: peers that share a secret connect, and nothing can be forged or replayed."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import pickle

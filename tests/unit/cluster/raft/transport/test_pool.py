@@ -1,7 +1,5 @@
 """The choice of which handshake to close when the Raft port is flooded."""
 
-from __future__ import annotations
-
 import pytest
 
 from discovery.base import limits

@@ -1,7 +1,5 @@
 """RPC between nodes: requests are sent immediately, limited in number, and resolved once."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Peer TLS without sockets: accepted and refused certificates, error messages, and stream integrity."""
 
-from __future__ import annotations
-
 import contextlib
 import ssl
 

@@ -1,7 +1,5 @@
 """The Batch command applies all of its changes in one revision, or none of them."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """Catalog commands: register, deregister, set status, and service settings."""
 
-from __future__ import annotations
-
 import pytest
 
 from discovery.base import limits

@@ -1,7 +1,5 @@
 """The effect of health check results on the state."""
 
-from __future__ import annotations
-
 import pytest
 
 from discovery.base import limits

@@ -1,7 +1,5 @@
 """Only its checks make an instance ready, unless its first registration asks for that."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

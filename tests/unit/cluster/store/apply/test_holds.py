@@ -1,7 +1,5 @@
 """The manual's table of states and events, and the bounds and the upgrade of holds."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

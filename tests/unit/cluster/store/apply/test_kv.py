@@ -1,7 +1,5 @@
 """Key-value commands: put, delete, prefix reads and transactions."""
 
-from __future__ import annotations
-
 import pytest
 
 from discovery.base import limits

@@ -1,7 +1,5 @@
 """Lease commands (grant, revoke, evict, checkpoint) and StartHistory."""
 
-from __future__ import annotations
-
 import pytest
 
 from discovery.base import limits

@@ -1,7 +1,5 @@
 """Quotas in the state machine: limits, token shares, accounting and restores."""
 
-from __future__ import annotations
-
 import random
 from itertools import count
 

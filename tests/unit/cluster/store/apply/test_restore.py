@@ -1,7 +1,5 @@
 """A restore stages a backup invisibly, then either switches to it in one step or leaves the cluster unchanged."""
 
-from __future__ import annotations
-
 import contextlib
 
 import msgspec

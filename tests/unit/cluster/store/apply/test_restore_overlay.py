@@ -1,7 +1,5 @@
 """A restore into a cluster whose hosts have blocks of the overlay."""
 
-from __future__ import annotations
-
 import pytest
 
 from discovery.base.command import Failure, Meta, Put, Stage, StartHistory, Written, encode

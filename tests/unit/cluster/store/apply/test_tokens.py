@@ -1,7 +1,5 @@
 """Tokens in the state: unique names, no revisions, expiry, and restores."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

@@ -1,7 +1,5 @@
 """Which backups a cluster owns, and what the undo of a restore keeps."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

@@ -1,7 +1,5 @@
 """After a restore, secondaries must see the zone serial as newer than any that they have seen."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

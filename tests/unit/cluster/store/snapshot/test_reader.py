@@ -1,7 +1,5 @@
 """Values that a loaded snapshot shares between its records."""
 
-from __future__ import annotations
-
 import msgspec
 
 from discovery.base import feature_levels

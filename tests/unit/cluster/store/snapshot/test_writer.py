@@ -1,7 +1,5 @@
 """Snapshots are immutable copies, round-trip exactly, and never load partially."""
 
-from __future__ import annotations
-
 import contextlib
 
 import msgspec

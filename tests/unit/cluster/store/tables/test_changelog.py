@@ -1,7 +1,5 @@
 """The change log and its floor, events, and indexes."""
 
-from __future__ import annotations
-
 import pytest
 
 from discovery.base import limits

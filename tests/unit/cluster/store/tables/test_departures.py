@@ -1,7 +1,5 @@
 """The store remembers the removals that an agent must not undo."""
 
-from __future__ import annotations
-
 import pytest
 
 from discovery.base import feature_levels, limits

@@ -1,7 +1,5 @@
 """Below level 14, an operator's drain outlasts the lease and the status reports of the instance's own client."""
 
-from __future__ import annotations
-
 import pytest
 
 from discovery.base import feature_levels, limits

@@ -1,7 +1,5 @@
 """Idempotency keys: a retry gets the stored result and is not applied again (docs/guarantees.md, guarantee 7)."""
 
-from __future__ import annotations
-
 import pytest
 
 from discovery.base import feature_levels, limits

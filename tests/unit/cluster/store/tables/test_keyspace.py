@@ -1,7 +1,5 @@
 """The keyspace compared with a plain dictionary, using blocks small enough to split and disappear."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

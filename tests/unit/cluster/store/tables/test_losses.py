@@ -1,7 +1,5 @@
 """The store counts the instances that failed, and the survey derives the state of their services."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

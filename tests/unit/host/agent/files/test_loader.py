@@ -1,7 +1,5 @@
 """Reading Consul's JSON and HCL files."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Registering, reporting and removing services and checks through ``/v1/agent``."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any

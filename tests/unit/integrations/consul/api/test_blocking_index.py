@@ -1,7 +1,5 @@
 """Which writes move the ``X-Consul-Index`` of a health or catalog query, and so wake it."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

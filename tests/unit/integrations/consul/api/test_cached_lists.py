@@ -1,7 +1,5 @@
 """The cache behind Consul's health and catalog lists: it is current, bounded, and respects tokens."""
 
-from __future__ import annotations
-
 import json
 import random
 import re

@@ -1,7 +1,5 @@
 """The Consul catalog: external nodes and services, native instances, filters and indexes."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

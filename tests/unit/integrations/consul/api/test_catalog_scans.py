@@ -1,7 +1,5 @@
 """Reads of the whole catalog: they examine only what has changed, and equal a plain read of the store."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 

@@ -1,7 +1,5 @@
 """User events of the Consul API."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

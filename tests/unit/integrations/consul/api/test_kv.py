@@ -1,7 +1,5 @@
 """The Consul KV API: reads, check-and-set, flags, trees, blocking queries and validation."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import random

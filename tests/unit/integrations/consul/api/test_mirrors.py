@@ -1,7 +1,5 @@
 """Mirrored instances in the Consul API: reads, refusals, takeover, handover and other sites."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

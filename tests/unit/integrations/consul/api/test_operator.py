@@ -1,7 +1,5 @@
 """The Consul endpoints that describe agents and the cluster, event filters, and the refused operator endpoints."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Prepared queries: storage, execution by ID or name, templates and sessions."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

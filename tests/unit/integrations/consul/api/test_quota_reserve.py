@@ -1,7 +1,5 @@
 """Health changes and lock releases use a reserve when a limit or a token's share is full."""
 
-from __future__ import annotations
-
 import pytest
 
 from discovery.base import limits

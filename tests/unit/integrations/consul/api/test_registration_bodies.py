@@ -1,7 +1,5 @@
 """Registrations are read as Consul reads them, and unknown fields and mesh features are refused."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from typing import Any

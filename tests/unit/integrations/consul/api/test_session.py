@@ -1,7 +1,5 @@
 """Sessions and locks of the Consul API."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

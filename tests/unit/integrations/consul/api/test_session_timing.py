@@ -1,7 +1,5 @@
 """Session lifetimes and lock delays match Consul's."""
 
-from __future__ import annotations
-
 import pytest
 
 from discovery.base import feature_levels, limits

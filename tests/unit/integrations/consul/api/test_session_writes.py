@@ -1,7 +1,5 @@
 """Session, key and event writes are one command each and are decided on current state."""
 
-from __future__ import annotations
-
 import pytest
 
 from discovery.base import limits

@@ -1,7 +1,5 @@
 """``/v1/snapshot``: native backups in Consul's container."""
 
-from __future__ import annotations
-
 import gzip
 import hashlib
 import io

@@ -1,7 +1,5 @@
 """Consul transactions are atomic, and each operation sees the effects of the earlier ones."""
 
-from __future__ import annotations
-
 import base64
 from typing import Any
 

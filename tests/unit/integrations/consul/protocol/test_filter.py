@@ -1,7 +1,5 @@
 """Consul's filter language: examples, errors, and properties of generated expressions."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Conventions of the Consul API: Go durations, folded JSON, plain-text errors, indexes and blocking queries."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator, Iterable

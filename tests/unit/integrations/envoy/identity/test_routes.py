@@ -1,7 +1,5 @@
 """Who gets the certificate of a service, and what it contains."""
 
-from __future__ import annotations
-
 import time
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """What ``discovery run --mesh`` decides before it starts: options, ports, the folder and Envoy's files."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """When a sidecar renews its certificate, and which callers it admits."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 

@@ -1,7 +1,5 @@
 """An xDS server on the fake registry of the API tests, and a minimal Envoy client."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

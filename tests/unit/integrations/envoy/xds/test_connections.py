@@ -1,7 +1,5 @@
 """xDS connections: rejections with their messages, and bounds on the resources that a client can consume."""
 
-from __future__ import annotations
-
 import asyncio
 import resource
 import socket

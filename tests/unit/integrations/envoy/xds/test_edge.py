@@ -1,7 +1,5 @@
 """The xDS server of an edge: missing, replaced and stale state, and the access rules that it inherits."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import AsyncIterator
 from typing import Any

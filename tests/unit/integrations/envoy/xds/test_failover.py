@@ -1,7 +1,5 @@
 """Failover between sites in xDS: what is pushed, and that mirror namespaces are not advertised."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from discovery.base.model import Policy

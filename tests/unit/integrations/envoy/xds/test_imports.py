@@ -1,7 +1,5 @@
 """The generated messages match their source, and only a process that serves xDS loads them."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from importlib import resources

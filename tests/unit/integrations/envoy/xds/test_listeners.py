@@ -1,7 +1,5 @@
 """The listeners (LDS) and clusters of gRPC clients without a proxy."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The xDS codec: messages that are assembled from parts, gRPC framing, and rejection of malformed input."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Envoy's routes (RDS): the domains and clusters of each service, and when they are sent."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """xDS streams: which updates are sent and when, and the effects of ACK and NACK."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from typing import Any

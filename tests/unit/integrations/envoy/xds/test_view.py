@@ -1,7 +1,5 @@
 """The clients on an agent's host get its view of that host."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from discovery.base.traffic.hosts import Host, HostNetwork
@@ -47,4 +45,4 @@ async def test_new_edition_updates_only_the_services_that_it_changes(xds: Any, s
         hidden = await local.receive()
 
     assert hidden.resources["web.default"] == []
-    assert calls["discovery/integrations/envoy/xds/resource_cache.py ResourceCache._invalidate"] == 1
+    assert calls["integrations/envoy/xds/resource_cache.py ResourceCache._invalidate"] == 1

@@ -1,7 +1,5 @@
 """The conversion of another site's instances, and the checks of a source."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

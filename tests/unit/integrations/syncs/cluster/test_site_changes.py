@@ -1,7 +1,5 @@
 """The assembly of a watch into a listing and updates."""
 
-from __future__ import annotations
-
 import json
 import random
 from collections.abc import Iterable

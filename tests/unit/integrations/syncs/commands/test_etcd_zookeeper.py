@@ -1,7 +1,5 @@
 """The options of ``discovery sync etcd`` and ``discovery sync zookeeper``. No sync is run."""
 
-from __future__ import annotations
-
 import os
 import sys
 
@@ -9,9 +7,7 @@ import pytest
 from click.testing import CliRunner
 
 from discovery.integrations.syncs.commands import common, etcd, zookeeper
-from discovery.integrations.syncs.etcd import adapter as etcd_adapter
 from discovery.integrations.syncs.etcd.convert import Layout
-from discovery.integrations.syncs.zookeeper import adapter as zookeeper_adapter
 
 
 @pytest.fixture
@@ -24,8 +20,10 @@ def invoke(monkeypatch, tmp_path):
     for name in [name for name in os.environ if name.startswith("ETCDCTL_")]:
         monkeypatch.delenv(name)
     monkeypatch.setattr(common.log, "setup", lambda *arguments, **options: None)
-    monkeypatch.setattr(etcd_adapter, "EtcdAdapter", lambda *arguments: arguments)
-    monkeypatch.setattr(zookeeper_adapter, "ZooKeeperAdapter", lambda *arguments: arguments)
+    monkeypatch.setattr("discovery.integrations.syncs.commands.etcd.EtcdAdapter", lambda *arguments: arguments)
+    monkeypatch.setattr(
+        "discovery.integrations.syncs.commands.zookeeper.ZooKeeperAdapter", lambda *arguments: arguments
+    )
     monkeypatch.setattr(common, "run", lambda kind, name, adapter, common: calls.append(adapter))
 
     def run(line, **env):

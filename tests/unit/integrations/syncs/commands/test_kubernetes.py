@@ -1,7 +1,5 @@
 """The options and the listener of ``discovery sync kubernetes``. The integration tests cover the mirroring."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The translation of Consul ACL policies to token rules."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import random

@@ -1,7 +1,5 @@
 """The copy of Consul's catalog, when the catalog changes between the requests of one round."""
 
-from __future__ import annotations
-
 import random
 
 from discovery.integrations.syncs.consul.catalog import CatalogCopy, Version

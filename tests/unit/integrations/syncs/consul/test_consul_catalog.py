@@ -1,7 +1,5 @@
 """The conversion of Consul's instances, and the plan for the copies in Consul."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Responses that the tested Consul release does not send, or not on demand."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import threading

@@ -1,7 +1,5 @@
 """The steps of a handover."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The three-way merge of Consul keys."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

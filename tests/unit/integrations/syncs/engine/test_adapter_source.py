@@ -1,7 +1,5 @@
 """Replicas of a sync with an adapter, over one registry, in virtual time."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -1,7 +1,5 @@
 """What the end of a registration means for the mirrored instance that it had replaced."""
 
-from __future__ import annotations
-
 import pytest
 
 from discovery.base.traffic.health import WAS_FAILING

@@ -1,7 +1,5 @@
 """The connections that the follower shares with a direct read."""
 
-from __future__ import annotations
-
 import ssl
 
 from discovery.integrations.syncs.etcd.adapter import EtcdAdapter

@@ -1,7 +1,5 @@
 """The conversion of SkyDNS records."""
 
-from __future__ import annotations
-
 import json
 import random
 

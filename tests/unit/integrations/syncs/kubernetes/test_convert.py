@@ -1,7 +1,5 @@
 """Conversion of a Service and its EndpointSlices to instances and settings."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

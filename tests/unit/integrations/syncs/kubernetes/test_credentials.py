@@ -1,7 +1,5 @@
 """Credential plugins: caching, refresh, limits and errors."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The conversion and the plan of the export, against a model of the API server."""
 
-from __future__ import annotations
-
 import copy
 import itertools
 import math

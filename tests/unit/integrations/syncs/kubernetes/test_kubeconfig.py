@@ -1,7 +1,5 @@
 """Finding the API server and its credentials from a service account, a kubeconfig or options."""
 
-from __future__ import annotations
-
 import base64
 import json
 import time

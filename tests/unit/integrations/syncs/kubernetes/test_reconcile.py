@@ -3,8 +3,6 @@
 The registry is the real API over the real store. A replica can lag, pause before any request, or be killed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import math

@@ -1,7 +1,5 @@
 """The reflector's backoff, and its recovery from an invalid token file."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 from pathlib import Path

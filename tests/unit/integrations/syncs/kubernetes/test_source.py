@@ -1,7 +1,5 @@
 """The Kubernetes object cache: which changes queue which Services."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Splitting a watch into events, and keeping the Kubernetes client out of other commands."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import random

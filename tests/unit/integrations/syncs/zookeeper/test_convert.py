@@ -1,7 +1,5 @@
 """The conversion of Curator service instances and serverset members."""
 
-from __future__ import annotations
-
 import json
 import random
 from types import SimpleNamespace

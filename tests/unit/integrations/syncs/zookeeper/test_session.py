@@ -1,7 +1,5 @@
 """The socket operations that we give to kazoo."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 from concurrent.futures import ThreadPoolExecutor
