@@ -34,6 +34,8 @@ from discovery.api.request.facts import Fact
 from discovery.api.request.pagination import PAGE_QUERY
 from discovery.api.request.router import Endpoint, Route, for_operators
 from discovery.api.schema import requests, responses, views
+from discovery.api.schema.responses.check_results import CheckResults
+from discovery.api.schema.responses.outages import Outages
 from discovery.base import limits
 from discovery.integrations.envoy import rest as envoy
 from discovery.integrations.envoy.identity import routes as identity
@@ -116,7 +118,7 @@ _API_ROUTES: Final = (
         "/api/v1/outages",
         GET=Endpoint(
             outages.list_all,
-            responses={200: outages.Outages},
+            responses={200: Outages},
             permission="read",
             scope="each",
             facts=[Fact.NEEDS_NODE],
@@ -168,7 +170,7 @@ _API_ROUTES: Final = (
             instance_checks.list_results,
             instance_checks.QUERY,
             topic=instance_checks.topic,
-            responses={200: instance_checks.CheckResults},
+            responses={200: CheckResults},
             permission="read",
             facts=[Fact.SHOWS_INSTANCES],
         ),

@@ -4,7 +4,6 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Final
 
-import msgspec
 from aiohttp import web
 
 from discovery.api.handlers import instance_search
@@ -12,37 +11,12 @@ from discovery.api.handlers.instance_search import Filters
 from discovery.api.request.context import Call
 from discovery.api.request.pagination import in_slices
 from discovery.api.schema import codec
+from discovery.api.schema.responses.holds import HoldEffect, ServiceEffect
 from discovery.base.model import OWN_SERVICE, Instance, InstanceRecord
 from discovery.base.naming import sites
 from discovery.base.traffic import holds
 
 QUERY: Final = frozenset({"namespace", "service", "id", "host", "address", "host_maintenance"})
-
-
-class ServiceEffect(msgspec.Struct):
-    """The effect on one service. A suspect instance does not count as ready.
-
-    Args:
-        selected: the IDs of the instances that the hold would cover.
-        suspect_after: the suspect instances that it would not cover.
-        is_emptied: no ready instance would remain.
-        emptied_tags: the tags with a share in the split that would lose their last ready instance, unless all would.
-    """
-
-    namespace: str
-    service: str
-    selected: list[str]
-    ready: int
-    ready_after: int
-    suspect_after: int
-    is_emptied: bool
-    emptied_tags: list[str]
-
-
-class HoldEffect(msgspec.Struct):
-    """The readable services that have a selected instance, the emptied ones first."""
-
-    services: list[ServiceEffect]
 
 
 async def preview(call: Call) -> web.StreamResponse:

@@ -3,7 +3,6 @@
 from collections.abc import Collection
 from typing import Final
 
-import msgspec
 from aiohttp import web
 from msgspec.structs import replace
 
@@ -12,6 +11,7 @@ from discovery.api.handlers.instance_search import can_read_agents
 from discovery.api.request.context import Call
 from discovery.api.request.pagination import in_slices
 from discovery.api.schema import codec, views
+from discovery.api.schema.responses.holds import HeldHost, Holds, InstanceHolds
 from discovery.base.command import SetHold, SetHostMaintenance, Written
 from discovery.base.errors import NotFound
 from discovery.base.model import HoldKind, Instance, InstanceRecord
@@ -23,35 +23,6 @@ from discovery.cluster.catalog.reader import CatalogReader
 from discovery.cluster.catalog.writer import CatalogWriter
 
 _STARTED_HERE: Final[tuple[HoldKind, ...]] = ("drain", "host_drain", "maintenance")
-
-
-class InstanceHolds(msgspec.Struct):
-    """The holds of an instance, with its last host and addresses. ``since`` is when the latest began, if known."""
-
-    namespace: str
-    service: str
-    id: str
-    holds: tuple[str, ...]
-    weight: int | None
-    since: str | None
-    is_registered: bool
-    host: str
-    addresses: tuple[str, ...]
-
-
-class HeldHost(msgspec.Struct):
-    """A host in maintenance."""
-
-    name: str
-    since: str | None
-
-
-class Holds(msgspec.Struct):
-    """The holds that the client may read. ``is_supported`` is always true."""
-
-    hosts: list[HeldHost]
-    instances: list[InstanceHolds]
-    is_supported: bool
 
 
 async def list_all(call: Call) -> web.StreamResponse:

@@ -14,6 +14,13 @@ from discovery.api.handlers import instance_search
 from discovery.api.request.context import Call
 from discovery.api.request.pagination import PAGE_QUERY, SCAN_STEP, Page, names_after, page_of, take_page
 from discovery.api.schema import requests, views
+from discovery.api.schema.responses.check_results import (
+    CheckResult,
+    CheckResults,
+    ConsulNames,
+    InstanceResults,
+    ResultStatus,
+)
 from discovery.base.model import Event, Instance, InstanceRecord
 from discovery.base.reserved_keys import catalog_names, catalog_records
 from discovery.base.reserved_keys.agents import LIVENESS_CHECK
@@ -25,53 +32,6 @@ from discovery.host.checks import outputs, runner
 QUERY: Final = PAGE_QUERY | {"id", "status"}
 _CHECK_BYTES: Final = 300  # the size of a result without its texts
 _CONSUL_TYPES: Final = {catalog_records.LIVENESS: "agent", "": "external"}
-
-ResultStatus = Literal["passing", "warning", "critical", "unknown"]
-
-
-class CheckResult(msgspec.Struct):
-    """The result of one check. ``agent`` runs it, and ``since`` is the time of its status, if that is known."""
-
-    id: str
-    name: str
-    type: str
-    scope: Literal["instance", "node"]
-    status: ResultStatus
-    output: str
-    notes: str
-    agent: str | None
-    since: str | None
-
-
-class ConsulNames(msgspec.Struct):
-    """The service name, service ID and node of an instance in the Consul API."""
-
-    service: str
-    id: str
-    node: str
-
-
-class InstanceResults(msgspec.Struct):
-    """The checks that count for an instance.
-
-    ``braked`` is true if only ``min_healthy`` keeps its expired lease. ``undelivered`` is present if the caller's host
-    serves the instance at an address or port that the cluster has not committed.
-    """
-
-    id: str
-    status: str
-    consul: ConsulNames | None
-    braked: bool
-    checks: list[CheckResult]
-    undelivered: bool | msgspec.UnsetType = msgspec.UNSET
-
-
-class CheckResults(msgspec.Struct):
-    """A page of instances with their check results. ``next`` is present only if there are more."""
-
-    instances: list[InstanceResults]
-    revision: int
-    next: str | msgspec.UnsetType = msgspec.UNSET
 
 
 class _Selection(msgspec.Struct):

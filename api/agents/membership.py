@@ -3,9 +3,8 @@
 import ipaddress
 import re
 from functools import partial
-from typing import Any, Final, Literal, cast
+from typing import Any, Final, cast
 
-import msgspec
 from aiohttp import hdrs, web
 
 from discovery.api.agents.admission import admitted
@@ -15,6 +14,7 @@ from discovery.api.request.context import AGENT_HELD, AGENT_LOCK, ALREADY_VISIBL
 from discovery.api.request.pagination import in_slices
 from discovery.api.request.token_access import require_agent
 from discovery.api.schema import codec, requests
+from discovery.api.schema.responses.agents import Agents, AgentView
 from discovery.api.schema.types import FLAG, TEXT, Body, Field, Kind, choice, integer_range, list_of, map_of
 from discovery.base import limits
 from discovery.base.access import trust
@@ -42,59 +42,6 @@ from discovery.cluster.store import Store
 
 TEXT_CHARS_MAX: Final = 512
 _UUID: Final = "^([0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12})?$"
-
-
-class AgentView(msgspec.Struct):
-    """An agent.
-
-    Args:
-        locality: ``REGION/ZONE``, ``REGION`` or empty.
-        lag_revisions: how many revisions it was behind at its last contact; null if unknown.
-        last_contact_ms: the time since that contact; null if unknown.
-        contacted_nodes: the members that have received a heartbeat of this edge since they started.
-        earlier_nodes: the members that had joined when this edge last learned the members.
-        ca: a digest of the CAs in its host's CA file, ``unwritable``, or empty if it does not update that file.
-        conditions: what does not work on its host. The list is empty for an agent that has failed.
-        in_maintenance: an operator has put its host into maintenance.
-        suspect: its host does not respond, so its instances get no traffic while others can take it.
-        awaited: it is an edge that counts as alive only because of a backup, and no running node has heard from it.
-        network: that of its host; null if it reports none. Fields that are empty or false are omitted.
-    """
-
-    name: str
-    role: str
-    id: str
-    address: str
-    locality: str
-    meta: dict[str, str]
-    version: str
-    url: str
-    status: Literal["alive", "failed"]
-    lag_revisions: int | None
-    last_contact_ms: int | None
-    contacted_nodes: list[str]
-    earlier_nodes: list[str]
-    ca: str
-    conditions: list[Condition]
-    network: HostNetwork | None
-    in_maintenance: bool
-    suspect: bool
-    awaited: bool
-
-
-class Agents(msgspec.Struct):
-    """All agents, in name order.
-
-    Args:
-        unregistered_edges: always empty.
-        node: the name of the agent that has responded.
-        seen_from: the address from which it has got the request; empty if a load balancer may have replaced it.
-    """
-
-    agents: list[AgentView]
-    unregistered_edges: list[str]
-    node: str
-    seen_from: str
 
 
 def _name(call: Call) -> str:

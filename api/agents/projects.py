@@ -3,7 +3,7 @@
 import contextlib
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Final, Literal
+from typing import Final
 
 import msgspec
 from aiohttp import web
@@ -12,6 +12,7 @@ from discovery.api.request.context import ALREADY_VISIBLE, JSON, Call
 from discovery.api.request.pagination import in_slices
 from discovery.api.request.token_access import require_agent
 from discovery.api.schema import codec, requests
+from discovery.api.schema.responses.projects import CopyView, ProjectList, ProjectView, ServiceHosts
 from discovery.api.schema.types import FLAG, NAME_SCHEMA, TEXT, Body, Field, Kind, list_of, map_of
 from discovery.base import feature_levels, limits
 from discovery.base.errors import Conflict, NotApplied, NotFound, PreconditionFailed
@@ -22,56 +23,6 @@ from discovery.base.traffic.roles import Project, RoleRequest, Roles
 from discovery.cluster.registry.projects import Copies, Plan, Projects, services_in
 
 ATTEMPTS_MAX: Final = 8
-
-
-class CopyView(msgspec.Struct):
-    """What one host has of a service.
-
-    Args:
-        host: empty for instances that name none.
-        role: a ``standby`` is inactive, and has a priority above 0. What is ``apart`` is not registered.
-        status: the best own status of its instances; null if none is registered.
-    """
-
-    host: str
-    role: Literal["active", "standby", "inactive", "apart"]
-    status: str | None
-
-
-class ServiceHosts(msgspec.Struct):
-    """A service of a project, or another one that has an active host.
-
-    Args:
-        is_unconfirmed: it ran on several hosts before the upgrade, and nobody has said yet that those are replicas.
-    """
-
-    namespace: str
-    name: str
-    active_host: str | None
-    is_unconfirmed: bool
-    copies: list[CopyView]
-
-
-class ProjectView(msgspec.Struct):
-    """A Compose project.
-
-    Args:
-        name: its namespace.
-        host: the host that it belongs to; null if it is shared, or no host has it yet.
-        hosts: those that have containers of that name.
-    """
-
-    name: str
-    is_shared: bool
-    host: str | None
-    hosts: list[str]
-
-
-class ProjectList(msgspec.Struct):
-    """The projects and their services, in name order."""
-
-    projects: list[ProjectView]
-    services: list[ServiceHosts]
 
 
 def _projects(call: Call) -> Projects:

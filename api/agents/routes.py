@@ -17,6 +17,10 @@ from discovery.api.agents import (
 from discovery.api.handlers import calls
 from discovery.api.request.facts import Fact
 from discovery.api.request.router import Endpoint, Route, for_operators
+from discovery.api.schema.responses.agents import Agents
+from discovery.api.schema.responses.calls import Calls
+from discovery.api.schema.responses.holds import HoldEffect, Holds
+from discovery.api.schema.responses.projects import ProjectList
 from discovery.base import limits
 from discovery.base.reserved_keys.agents import ClusterSettings, Registration
 from discovery.base.reserved_keys.overlay_blocks import OverlayHosts
@@ -31,7 +35,7 @@ ROUTES: Final = (
         GET=Endpoint(
             membership.list_all,
             topic=lambda call: topics.ANYTHING,
-            responses={200: membership.Agents},
+            responses={200: Agents},
             permission="read",
             scope="each",
             facts=[Fact.NEEDS_NODE],
@@ -97,7 +101,7 @@ ROUTES: Final = (
             calls.list_all,
             query=calls.QUERY,
             topic=lambda call: topics.ANYTHING,
-            responses={200: calls.Calls},
+            responses={200: Calls},
             permission="read",
             scope="each",
             facts=[Fact.NEEDS_NODE],
@@ -162,7 +166,7 @@ ROUTES: Final = (
         GET=Endpoint(
             holds.list_all,
             topic=lambda call: topics.ANYTHING,
-            responses={200: holds.Holds},
+            responses={200: Holds},
             permission="read",
             scope="each",
         ),
@@ -174,7 +178,7 @@ ROUTES: Final = (
             hold_effect.preview,
             query=hold_effect.QUERY,
             topic=lambda call: topics.ANYTHING,
-            responses={200: hold_effect.HoldEffect},
+            responses={200: HoldEffect},
             permission="read",
             scope="each",
         ),
@@ -218,7 +222,7 @@ ROUTES: Final = (
         GET=Endpoint(
             projects.list_all,
             topic=lambda call: topics.ANYTHING,
-            responses={200: projects.ProjectList},
+            responses={200: ProjectList},
             permission="read",
             scope="each",
         ),

@@ -8,8 +8,9 @@ reports only successes. Every other request is forwarded on its own, and its cli
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Hashable, Mapping, Sequence
-from typing import Final, TypedDict
+from typing import Final
 
+import msgspec
 from aiohttp import web
 
 from discovery.api.request.context import Call
@@ -29,7 +30,7 @@ BATCH_WAIT_S_MAX: Final = 0.05  # for the previous batch, which a slow link or a
 BODY: Final = Body({"leases": Field(list_of(LEASE_ID, BATCH_ITEMS_MAX), "The IDs of the leases", required=True)})
 
 
-class Renewals(TypedDict):
+class Renewals(msgspec.Struct):
     """The leases that were renewed."""
 
     leases: list[views.LeaseView]
@@ -41,7 +42,7 @@ async def renew(call: Call) -> web.StreamResponse:
     for result in results:
         if isinstance(result, RegistryError) and not isinstance(result, ClientError):
             raise result
-    body: Renewals = {"leases": [result for result in results if isinstance(result, views.LeaseView)]}
+    body = Renewals([result for result in results if isinstance(result, views.LeaseView)])
     return call.heartbeat_response(body)
 
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 from datetime import datetime
-from typing import Final, NotRequired, TypedDict
+from typing import Final
 from urllib.parse import unquote
 
 import msgspec
@@ -13,45 +13,13 @@ from discovery.api.request.context import Call
 from discovery.api.request.pagination import PAGE_QUERY, SCAN_STEP, in_slices, page_of, take_page
 from discovery.api.request.router import Route, for_operators
 from discovery.api.schema import codec, views
+from discovery.api.schema.responses.audit import AuditRecords, AuditRecordView, AuditRetention
 from discovery.base.access import actors
 from discovery.base.command import AuditKind
 from discovery.base.reserved_keys import catalog_names
 from discovery.cluster.store.tables.audit import KINDS, AuditRecord, AuditTrail, by_id, capacity, size_of
 
 QUERY: Final = PAGE_QUERY | {"kind", "actor", "name", "from", "to"}
-
-
-class AuditRecordView(TypedDict):
-    """One change. ``actor`` is a token, a node or a component, and ``edge`` is the edge that forwarded the request."""
-
-    id: int
-    time: str | None
-    kind: AuditKind
-    action: str
-    name: str
-    detail: str
-    actor: str | None
-    address: str | None
-    edge: str | None
-
-
-class AuditRetention(TypedDict):
-    """The records kept of one kind. None after ``complete_since`` was dropped; null means that none ever was."""
-
-    kind: AuditKind
-    records: int
-    limit: int
-    complete_since: str | None
-
-
-class AuditRecords(TypedDict):
-    """A page of the audit trail, newest first. ``recording`` is always true."""
-
-    records: list[AuditRecordView]
-    recording: bool
-    retention: list[AuditRetention]
-    revision: int
-    next: NotRequired[str]
 
 
 class _Filter(msgspec.Struct, frozen=True):
@@ -120,31 +88,34 @@ async def list_records(call: Call) -> web.StreamResponse:
     to_ms = time_ms(call, "to")
     wanted = _Filter(call.number("after"), from_ms, to_ms, call.option("actor") or None, call.option("name") or None)
     trail, revision = call.store.audit, call.store.revision
-    about = {"recording": True, "retention": _retention(trail)}
+    retention = _retention(trail)
     matching = _matching(trail.records(_kinds(call)), wanted)
     records, next_after = await take_page(matching, page_of(call).limit, lambda record: str(record.id), size_of)
     items = [_view(record) async for record in in_slices(records)]
-    return call.read_response({**views.page("records", items, next_after, revision), **about}, revision, revision)
+    body = AuditRecords(
+        records=items, revision=revision, next=next_after or msgspec.UNSET, recording=True, retention=retention
+    )
+    return call.read_response(body, revision, revision)
 
 
 def _view(record: AuditRecord) -> AuditRecordView:
     origin = actors.parse(record.actor)
-    return {
-        "id": record.id,
-        "time": views.timestamp(record.time_ms),
-        "kind": record.kind,
-        "action": record.action,
-        "name": record.name,
-        "detail": record.detail,
-        "actor": origin.name or None,
-        "address": origin.address or None,
-        "edge": origin.edge or None,
-    }
+    return AuditRecordView(
+        id=record.id,
+        time=views.timestamp(record.time_ms),
+        kind=record.kind,
+        action=record.action,
+        name=record.name,
+        detail=record.detail,
+        actor=origin.name or None,
+        address=origin.address or None,
+        edge=origin.edge or None,
+    )
 
 
 def _retention(trail: AuditTrail) -> list[AuditRetention]:
     return [
-        {"kind": kind, "records": count, "limit": capacity(kind), "complete_since": views.timestamp(dropped_ms)}
+        AuditRetention(kind=kind, records=count, limit=capacity(kind), complete_since=views.timestamp(dropped_ms))
         for kind, (count, dropped_ms) in zip(KINDS, map(trail.retention, KINDS), strict=True)
     ]
 

@@ -11,6 +11,7 @@ from discovery.api.request.context import ALREADY_VISIBLE, JSON, Call
 from discovery.api.request.pagination import in_slices
 from discovery.api.request.token_access import require_agent
 from discovery.api.schema import codec, requests
+from discovery.api.schema.responses.calls import Calls, CallView
 from discovery.api.schema.types import FLAG, TEXT, Body, Field, Kind, choice, integer_range, list_of
 from discovery.base import limits
 from discovery.base.access.acl import EVERYTHING
@@ -22,47 +23,6 @@ from discovery.cluster.registry.outages import metric_header
 QUERY: Final = frozenset({"namespace", "service"})
 _HIDDEN: Final = CallerName("hidden")
 _METRIC_HEADER: Final = metric_header("discovery_calls_total", "New connections to a service, by result.", "counter")
-
-
-class CallView(msgspec.Struct):
-    """The calls of one caller to one port of a service.
-
-    Args:
-        address: the called address if it has no known service. The namespace and the service are then empty.
-        port: such as ``80/tcp``, or ``other`` for the further ports of a caller that has used many.
-        hosts: where the caller runs, unless it is hidden.
-        connections: the new connections and UDP flows since those hosts booted, including the refused ones.
-        reasons: how many were refused for each reason.
-        last_seen_ms: in Unix milliseconds.
-        last_refused_ms: likewise, or 0.
-    """
-
-    namespace: str
-    service: str
-    address: str
-    port: str
-    caller: CallerName
-    hosts: list[str]
-    connections: int
-    refused: int
-    reasons: dict[Reason, int]
-    last_seen_ms: int
-    last_refused_ms: int
-
-
-class Calls(msgspec.Struct):
-    """The calls to the readable services, sorted by service, caller and port.
-
-    Args:
-        silent_hosts: those with the container network that did not answer.
-        truncated_hosts: those whose counts have reached their bound.
-        uncounted_hosts: those without the container network, which count nothing.
-    """
-
-    calls: list[CallView]
-    silent_hosts: list[str]
-    truncated_hosts: list[str]
-    uncounted_hosts: list[str]
 
 
 async def list_all(call: Call) -> web.StreamResponse:

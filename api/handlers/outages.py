@@ -1,59 +1,20 @@
 """Handlers for the services that are down or degraded: their list, their metrics, and dismissing their losses."""
 
 import time
-from typing import Literal
 
-import msgspec
 from aiohttp import web
 
 from discovery.api.http import read_budget
 from discovery.api.request.context import Call
 from discovery.api.request.pagination import SLICE, in_slices
 from discovery.api.schema import views
+from discovery.api.schema.responses.outages import Outage, Outages
 from discovery.base.access.acl import EVERYTHING, AccessTarget
 from discovery.base.command import Dismiss
 from discovery.base.model import OWN_SERVICE
 from discovery.cluster.registry.outages import COUNTED, STATES, ServiceHealth, Survey, failed_suspects, is_surveyed
 from discovery.cluster.store import Store
 from discovery.cluster.store.tables.instance_index import Names
-
-
-class Outage(msgspec.Struct):
-    """A service that is down, degraded or drained, with its instances by status.
-
-    Args:
-        lost: the instances that expired or crashed, and have not been replaced.
-        lost_until: when they stop counting; null if there are none.
-        crashes: the crashes in a row if the service is in a crash loop, otherwise 0.
-        suspect: the ready instances that have been suspect for 10 s. They count as failed, and are not in ``ready``.
-        maintenance_hosts: the hosts in maintenance on which it has instances, or had some during that maintenance.
-    """
-
-    namespace: str
-    service: str
-    state: Literal["down", "degraded", "drained"]
-    ready: int
-    not_ready: int
-    draining: int
-    maintenance: int
-    lost: int
-    lost_until: str | None
-    crashes: int
-    suspect: int
-    maintenance_hosts: list[str]
-
-
-class Outages(msgspec.Struct):
-    """The worst services, those that are down first. The totals also count those beyond the limit.
-
-    ``is_partial`` means that the client may not read all services, so others may be down too.
-    """
-
-    services: list[Outage]
-    down: int
-    degraded: int
-    drained: int
-    is_partial: bool
 
 
 def suspects_now(call: Call) -> set[Names]:

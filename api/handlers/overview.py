@@ -5,7 +5,7 @@ from bisect import insort
 from collections.abc import AsyncIterator, Iterable, Iterator
 from copy import copy
 from itertools import islice
-from typing import Final, NamedTuple, Required, TypedDict
+from typing import Final, NamedTuple
 
 import msgspec
 from aiohttp import web
@@ -69,14 +69,14 @@ class ServiceSummary(msgspec.Struct, omit_defaults=True):
     settings: views.SettingsView | None = None
 
 
-class Examples(TypedDict):
+class Examples(msgspec.Struct):
     """A number of names, and some of them."""
 
     count: int
     names: list[str]
 
 
-class ServiceDetails(TypedDict):
+class ServiceDetails(msgspec.Struct):
     """The tags of a service, its instances with mesh ports by status, and those with none or also plain ports."""
 
     tags: Examples
@@ -85,20 +85,19 @@ class ServiceDetails(TypedDict):
     mixed: Examples
 
 
-# It repeats `responses.Instances`: on new Pythons, msgspec cannot read annotations inherited from another module.
-class AllInstances(TypedDict, total=False):
+class AllInstances(msgspec.Struct, kw_only=True):
     """A page of instances. The members for counts and failures need ``?overview=``."""
 
-    settings: views.SettingsView
-    instances: Required[list[views.InstanceView]]
-    revision: Required[int]
-    next: str
-    totals: Counts
-    services: list[ServiceSummary]
-    failures: list[views.EventView]
-    details: ServiceDetails
-    hosts: dict[str, int]
-    critical_hosts: dict[str, int]
+    settings: views.SettingsView | msgspec.UnsetType = msgspec.UNSET
+    instances: list[views.InstanceView]
+    revision: int
+    totals: Counts | msgspec.UnsetType = msgspec.UNSET
+    services: list[ServiceSummary] | msgspec.UnsetType = msgspec.UNSET
+    details: ServiceDetails | msgspec.UnsetType = msgspec.UNSET
+    next: str | msgspec.UnsetType = msgspec.UNSET
+    failures: list[views.EventView] | msgspec.UnsetType = msgspec.UNSET
+    hosts: dict[str, int] | msgspec.UnsetType = msgspec.UNSET
+    critical_hosts: dict[str, int] | msgspec.UnsetType = msgspec.UNSET
 
 
 class _Item(NamedTuple):
@@ -126,12 +125,12 @@ async def list_all(call: Call) -> web.StreamResponse:
     call.with_etag = False  # failures also leave with their events, which does not advance the index
     index = call.store.index_of_catalog()
     revision = call.store.revision
-    body: AllInstances = {"instances": [], "revision": revision}
+    body = AllInstances(instances=[], revision=revision)
     if kind != "hosts":
         await _add_page(call, body, with_rows=kind == "instances")
     elif (host := call.option("host")) is not None:
         records = await _on_host(call, host)
-        body["instances"] = [_instance_view(call, record) async for record in in_slices(records)]
+        body.instances = [_instance_view(call, record) async for record in in_slices(records)]
     else:
         await _add_hosts(call, body)
     return call.read_response(body, index, revision)
@@ -242,13 +241,13 @@ async def _add_page(call: Call, body: AllInstances, *, with_rows: bool) -> None:
             await _add_counts(call, body, everything, items, with_settings=with_rows or "service" in call.query)
 
     if next_after is not None:
-        body["next"] = next_after
-    body["failures"] = []
+        body.next = next_after
+    body.failures = []
     async for item in in_slices(items):
         if isinstance(item.row, InstanceRecord):
-            body["instances"].append(_instance_view(call, item.row))
+            body.instances.append(_instance_view(call, item.row))
         elif isinstance(item.row, Event):
-            body["failures"].append(views.event(item.row))
+            body.failures.append(views.event(item.row))
 
 
 def _services(call: Call, listing: Listing, after: str) -> Iterator[_Item | None]:
@@ -301,8 +300,8 @@ async def _add_counts(
     call: Call, body: AllInstances, listing: Listing, items: list[_Item], *, with_settings: bool
 ) -> None:
     store = call.store
-    body["totals"] = copy(listing.totals)
-    body["services"] = []
+    body.totals = copy(listing.totals)
+    body.services = []
     services_on_page = dict.fromkeys((item.service.namespace, item.service.name) for item in items)
     async for names in in_slices(services_on_page):
         service = listing.services.get("/".join(names))
@@ -312,20 +311,20 @@ async def _add_counts(
         record = store.service(*names) if with_settings else None
         if record is not None:
             summary.settings = views.settings(record.spec)
-        body["services"].append(summary)
+        body.services.append(summary)
 
     tally = listing.tally
     if isinstance(tally, ServiceTally):
-        body["details"] = {
-            "tags": _examples(tally.tags),
-            "meshed": dict(tally.meshed),
-            "bare": _examples(tally.bare),
-            "mixed": _examples(tally.mixed),
-        }
+        body.details = ServiceDetails(
+            tags=_examples(tally.tags),
+            meshed=dict(tally.meshed),
+            bare=_examples(tally.bare),
+            mixed=_examples(tally.mixed),
+        )
 
 
 def _examples(names: dict[str, int]) -> Examples:
-    return {"count": len(names), "names": sorted(islice(names, _EXAMPLES_MAX))}
+    return Examples(len(names), sorted(islice(names, _EXAMPLES_MAX)))
 
 
 def _instance_view(call: Call, record: InstanceRecord) -> views.InstanceView:
@@ -355,8 +354,8 @@ async def _add_hosts(call: Call, body: AllInstances) -> None:
         async for name, address in in_slices(_agent_addresses(call).items()):
             hosts[name] += tally.addressed[address]
             critical[name] += tally.critical_addressed[address]
-    body["hosts"] = dict(hosts)
-    body["critical_hosts"] = dict(critical)
+    body.hosts = dict(hosts)
+    body.critical_hosts = dict(critical)
 
 
 async def _on_host(call: Call, host: str) -> list[InstanceRecord]:

@@ -1,7 +1,7 @@
 """The handler that tells a client who it is and what it may do."""
 
 from collections.abc import Callable
-from typing import Final, TypedDict
+from typing import Final
 
 from aiohttp import web
 
@@ -10,23 +10,12 @@ from discovery.api.request.facts import Fact
 from discovery.api.request.router import Endpoint, Route
 from discovery.api.request.token_access import TokenAccess
 from discovery.api.schema import codec, requests, views
+from discovery.api.schema.responses.whoami import Whoami
 from discovery.base.access.acl import EVERYTHING, Access, AccessTarget, Permission
 from discovery.base.reserved_keys import catalog_names
 
 _PERMISSIONS: Final[tuple[Permission, ...]] = ("read", "register", "operate")
 _QUERY: Final = frozenset({"services", "key"})
-
-
-class Whoami(TypedDict):
-    """The token of a request, and its permissions, which include those that need no token."""
-
-    name: str | None
-    allow: list[str]
-    expires: str | None
-    everywhere: list[Permission]
-    somewhere: list[Permission]
-    services: dict[str, list[Permission]]
-    keys: dict[str, list[Permission]]
 
 
 async def whoami(call: Call) -> web.Response:
@@ -35,15 +24,15 @@ async def whoami(call: Call) -> web.Response:
     token = access.token if isinstance(access, TokenAccess) else None
     services = filter(None, str(query.get("services", "")).split(","))
     keys = [str(query["key"])] if "key" in query else []
-    body: Whoami = {
-        "name": access.name or None,
-        "allow": list(token.rules) if token else [],
-        "expires": views.timestamp(token.expires_ms or None) if token else None,
-        "everywhere": _on(access, EVERYTHING),
-        "somewhere": _granted(access.allows_any),
-        "services": {name: _on(access, _service(name)) for name in services},
-        "keys": {key: _on(access, AccessTarget(key=key)) for key in keys},
-    }
+    body = Whoami(
+        name=access.name or None,
+        allow=list(token.rules) if token else [],
+        expires=views.timestamp(token.expires_ms or None) if token else None,
+        everywhere=_on(access, EVERYTHING),
+        somewhere=_granted(access.allows_any),
+        services={name: _on(access, _service(name)) for name in services},
+        keys={key: _on(access, AccessTarget(key=key)) for key in keys},
+    )
     return call.json_response(body, {"Cache-Control": "no-store"})
 
 

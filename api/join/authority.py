@@ -5,8 +5,7 @@ import time
 from collections.abc import Callable
 from typing import Final, Protocol
 
-import msgspec
-
+from discovery.api.schema.responses.join import Certificates
 from discovery.base.access import trust
 from discovery.base.credentials.renewal_scheduler import Renewer
 from discovery.base.errors import Conflict, Unavailable
@@ -18,22 +17,6 @@ OWN_CERTIFICATES: Final = (
     "CA certificate and a token (docs/deploy/own-ca.md)"
 )
 _digest: Final = functools.lru_cache(1)(trust.digest)
-
-
-class Certificates(msgspec.Struct):
-    """Public certificates, as PEM.
-
-    Args:
-        ca: the CA that signs certificates, which join tokens pin.
-        chain: this node's HTTPS certificate, followed by the links from earlier CAs.
-        trusted: the CAs that clients must trust.
-        former: the CAs that were dropped last.
-    """
-
-    ca: str
-    chain: str
-    trusted: str = ""
-    former: str = ""
 
 
 class Rotations(Protocol):

@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Sequence
-from typing import Final, Literal
+from typing import Final
 
 import msgspec
 from aiohttp import web
@@ -12,11 +12,11 @@ from aiohttp import web
 from discovery.api.handlers import members
 from discovery.api.handlers.tokens import change as change_token
 from discovery.api.join import access, admission
-from discovery.api.join.authority import Certificates
 from discovery.api.request.context import UNCACHED_WRITE, Call
 from discovery.api.request.router import Endpoint, Route
 from discovery.api.request.token_access import TokenAccess
 from discovery.api.schema import codec, requests
+from discovery.api.schema.responses.join import Certificates, EdgeGrant, Grant, JoinedMember, MemberAddresses
 from discovery.api.schema.types import TEXT, Body, Field
 from discovery.base.access import host_tokens, token_lifecycle, trust
 from discovery.base.command import DropToken, PutToken
@@ -37,32 +37,6 @@ EDGE: Final = Body(
 PROBE_TIMEOUT_S: Final = 3.0
 
 
-class MemberAddresses(msgspec.Struct):
-    """A member, with its Raft address and the URL of its API."""
-
-    id: str
-    raft: str
-    http: str
-
-
-class Grant(msgspec.Struct):
-    """The cluster's settings and its other members. ``ca`` is PEM, and the TTLs are this node's, in seconds."""
-
-    ca: str
-    zone: str
-    datacenter: str
-    members: list[MemberAddresses]
-    dns_ttl: int
-    dns_service_ttl: int | None
-
-
-class EdgeGrant(Grant):
-    """The settings and the token of an edge that joins."""
-
-    token: str
-    token_name: str
-
-
 class NodeGrant(Grant):
     """The settings and the credentials of a node that joins.
 
@@ -79,13 +53,6 @@ class NodeGrant(Grant):
     links: str
     former: str
     external_url: str
-
-
-class JoinedMember(msgspec.Struct):
-    """The role of a node that was added."""
-
-    id: str
-    role: Literal["learner", "voter"]
 
 
 async def certificates(call: Call) -> web.StreamResponse:

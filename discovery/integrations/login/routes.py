@@ -23,6 +23,7 @@ from discovery.cluster.registry import audit
 from discovery.cluster.registry.clocks import cluster_time
 from discovery.integrations.login import issuers, jwts, key_urls, rules
 from discovery.integrations.login.exchange import app_of
+from discovery.integrations.login.responses import Issuers, IssuerView, RemovedIssuer
 
 TTL_MS_DEFAULT: Final = 3_600_000
 
@@ -62,32 +63,6 @@ class Login(msgspec.Struct):
     expires: str | None
     expires_after: float
     renew_after: float
-
-
-class IssuerView(msgspec.Struct):
-    """A trusted issuer. ``key_ids`` has an item for each of its keys, which is null if the key has no ID."""
-
-    name: str
-    issuer: str
-    audience: str
-    allow: tuple[str, ...]
-    ttl: float
-    key_ids: list[str | None]
-    keys_url: str | None
-    revoked: int | msgspec.UnsetType = msgspec.UNSET  # in the response to a change
-    ignored_keys: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET  # likewise: why keys were left out
-
-
-class Issuers(msgspec.Struct):
-    """The trusted issuers."""
-
-    issuers: list[IssuerView]
-
-
-class RemovedIssuer(msgspec.Struct):
-    """The number of tokens that were revoked with an issuer."""
-
-    revoked: int
 
 
 async def login(call: Call) -> web.StreamResponse:

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 from operator import attrgetter
-from typing import Final, TypedDict
+from typing import Final
 
 from aiohttp import web
 
@@ -10,36 +10,12 @@ from discovery.api.http import read_budget
 from discovery.api.request.context import Call
 from discovery.api.request.router import Endpoint, Route
 from discovery.api.schema import views
+from discovery.api.schema.responses.syncs import Syncs, SyncView
 from discovery.base import limits, model
 from discovery.base.access.acl import AccessTarget
 from discovery.base.naming import sites
 from discovery.base.reserved_keys import sync_keys
 from discovery.cluster.store import Store
-
-
-class SyncView(TypedDict):
-    """A sync. ``connected`` counts replicas that follow the source. ``reason`` is why it is stale or incomplete.
-
-    For an export to Kubernetes, ``instances`` counts those exported, and ``warnings`` say what it cannot express.
-    """
-
-    sync: str
-    kind: str
-    name: str
-    replicas: int
-    connected: int
-    instances: int
-    stale: bool
-    stale_since: str | None
-    reason: str
-    warnings: tuple[str, ...]
-
-
-class Syncs(TypedDict):
-    """The syncs that have a replica or data."""
-
-    syncs: list[SyncView]
-    revision: int
 
 
 async def list_syncs(call: Call) -> web.StreamResponse:
@@ -49,8 +25,7 @@ async def list_syncs(call: Call) -> web.StreamResponse:
         await read_budget.checkpoint()
         if model.is_label(kind) and sites.NAME.fullmatch(name) and (view := _view(call, store, kind, name)):
             items.append(view)
-    body: Syncs = {"syncs": items, "revision": store.revision}
-    return call.json_response(body)
+    return call.json_response(Syncs(items, store.revision))
 
 
 def _candidates(store: Store) -> Iterator[tuple[str, str]]:
@@ -84,18 +59,18 @@ def _view(call: Call, store: Store, kind: str, name: str) -> SyncView | None:
     problems = [text for text in states if text is not None]
     report = sync_keys.current_report([key.value for key in sorted(replicas.values(), key=attrgetter("mod_revision"))])
     reason = mark.reason if mark else max(problems, default="")
-    return {
-        "sync": sync,
-        "kind": kind,
-        "name": name,
-        "replicas": len(replicas),
-        "connected": len(problems),
-        "instances": sum(map(store.lease_weight, leases)) - keys + sum(count for _, count in report.instances),
-        "stale": record is not None,
-        "stale_since": views.timestamp(round(mark.since * 1000)) if mark else None,
-        "reason": reason if may_read_keys else "",
-        "warnings": report.warnings,
-    }
+    return SyncView(
+        sync=sync,
+        kind=kind,
+        name=name,
+        replicas=len(replicas),
+        connected=len(problems),
+        instances=sum(map(store.lease_weight, leases)) - keys + sum(count for _, count in report.instances),
+        stale=record is not None,
+        stale_since=views.timestamp(round(mark.since * 1000)) if mark else None,
+        reason=reason if may_read_keys else "",
+        warnings=report.warnings,
+    )
 
 
 def _may_read_site(call: Call, store: Store, site: str) -> bool:

@@ -1,0 +1,38 @@
+"""The audit trail."""
+
+import msgspec
+
+from discovery.base.command import AuditKind
+
+
+class AuditRecordView(msgspec.Struct):
+    """One change. ``actor`` is a token, a node or a component, and ``edge`` is the edge that forwarded the request."""
+
+    id: int
+    time: str | None
+    kind: AuditKind
+    action: str
+    name: str
+    detail: str
+    actor: str | None
+    address: str | None
+    edge: str | None
+
+
+class AuditRetention(msgspec.Struct):
+    """The records kept of one kind. None after ``complete_since`` was dropped; null means that none ever was."""
+
+    kind: AuditKind
+    records: int
+    limit: int
+    complete_since: str | None
+
+
+class AuditRecords(msgspec.Struct, kw_only=True):
+    """A page of the audit trail, newest first. ``recording`` is always true."""
+
+    records: list[AuditRecordView]
+    revision: int
+    next: str | msgspec.UnsetType = msgspec.UNSET
+    recording: bool
+    retention: list[AuditRetention]

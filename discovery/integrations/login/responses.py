@@ -1,0 +1,29 @@
+"""The responses about issuers, which the routes encode and the commands decode."""
+
+import msgspec
+
+
+class IssuerView(msgspec.Struct):
+    """A trusted issuer. ``key_ids`` has an item for each of its keys, which is null if the key has no ID."""
+
+    name: str
+    issuer: str
+    audience: str
+    allow: tuple[str, ...]
+    ttl: float
+    key_ids: list[str | None]
+    keys_url: str | None
+    revoked: int | msgspec.UnsetType = msgspec.UNSET  # in the response to a change
+    ignored_keys: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET  # likewise: why keys were left out
+
+
+class Issuers(msgspec.Struct):
+    """The trusted issuers."""
+
+    issuers: list[IssuerView]
+
+
+class RemovedIssuer(msgspec.Struct):
+    """The number of tokens that were revoked with an issuer."""
+
+    revoked: int
