@@ -7,7 +7,6 @@ from typing import Final
 from aiohttp import HttpVersion10, HttpVersion11, hdrs, web
 
 from discovery.api import caller as callers
-from discovery.api import integrations
 from discovery.api.auth import Authorizer
 from discovery.api.http.problem import BadRequest
 from discovery.api.http.request_guard import RateLimiter, RequestGuard
@@ -19,16 +18,12 @@ from discovery.api.schema.codec import parse_query
 from discovery.base.errors import Forbidden, NotApplied, Unavailable
 from discovery.base.system.tasks import wait_for_event
 from discovery.cluster.registry.served import ServedRegistry
-from discovery.integrations.consul import routes as consul
-from discovery.integrations.envoy.identity import routes as identity
 
 _ABSOLUTE: Final = re.compile(r"https?://([^/?#]*)(.*)", re.IGNORECASE)
 _VERSIONS: Final = (HttpVersion11, HttpVersion10)
 _ELECTION_MS: Final = 500
 _STATE_WAIT_S: Final = 1.0  # a new cluster gets its state just after the election
 _NO_STATE: Final = "the cluster has not formed yet, or this node has not received its state; retry, or see /readyz"
-FOREIGN_PATTERNS: Final = frozenset(route.pattern for route in integrations.ROUTES)
-"""The routes of the APIs of other products."""
 
 
 class Admission:
@@ -91,11 +86,9 @@ class Admission:
     async def admit(self, call: Call, route: Route, endpoint: Endpoint) -> None:
         """Reject a request that this host would serve to no client. Otherwise parse its query."""
         query = call.raw_query
-        is_foreign = route.pattern in FOREIGN_PATTERNS
-        if is_foreign and route.pattern.startswith(consul.PREFIX):
-            # Check here, before an edge forwards the request or an agent accepts it alone.
-            consul.check_supported(route.pattern, query, call.request.headers)
-        if self._registry.removal and (is_foreign or route.pattern.startswith("/api/v1/")):
+        if route.check is not None:
+            route.check(route.pattern, query, call.request.headers)
+        if self._registry.removal and (route.foreign_api or route.pattern.startswith("/api/v1/")):
             raise Unavailable(self._registry.removal)
         if not self._registry.store.history and self._is_member:  # no history ID: the node has no state yet
             await _require_state(self._registry, endpoint)
@@ -105,7 +98,7 @@ class Admission:
         if query and endpoint.kind != "plain":
             call.query = parse_query(query, endpoint.query | QUERY_BY_KIND[endpoint.kind])
 
-    async def admit_forwarded(self, call: Call, route: Route) -> Authorizer | None:
+    async def admit_forwarded(self, call: Call) -> Authorizer | None:
         """Apply the headers with which an edge describes its client, and return the authorizer for that client.
 
         An edge that receives them passes them on, and the node decides.
@@ -128,7 +121,7 @@ class Admission:
 
         if headers.get(HISTORY, call.store.history) != call.store.history:
             raise NotApplied("the edge has the state of another cluster, or one from before a restore; see its log")
-        needs_leader = call.request.method not in ("GET", "HEAD") and route.name != identity.ROUTE.name
+        needs_leader = call.request.method not in ("GET", "HEAD") and Fact.NEEDS_NO_LEADER not in call.facts
         if needs_leader and self._is_cut_off():
             raise NotApplied("this node has no leader, and nothing was changed; retry")
         call.forwarded = await callers.forwarded_caller(call, trusted, self.callers.uses_balancer(call.request))

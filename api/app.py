@@ -6,12 +6,11 @@ from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from socket import socket
 from ssl import SSLContext
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
 from discovery.api import caller as callers
-from discovery.api import integrations
 from discovery.api.admission import Admission
 from discovery.api.auth import Authorizer, audited, make_authorizer
 from discovery.api.dispatch import Dispatcher
@@ -32,7 +31,7 @@ from discovery.api.request.listing_cache import COPIES, ListingCache
 from discovery.api.request.quorum import QuorumMonitor
 from discovery.api.request.router import Endpoint, Route, Router
 from discovery.api.responses import Responses
-from discovery.api.routes import ROUTES
+from discovery.api.routes import ALL_ROUTES
 from discovery.api.schema.views import ConsulView
 from discovery.api.watch.manager import WatchManager
 from discovery.base import limits
@@ -44,6 +43,7 @@ from discovery.base.reserved_keys.catalog_records import node_named, service_at
 from discovery.cluster.catalog.checks.allowlist import Allowlist
 from discovery.cluster.catalog.group_commit import GroupCommit
 from discovery.cluster.catalog.index import CatalogIndex
+from discovery.cluster.feed.frames import Sample
 from discovery.cluster.registry.agent_directory import AgentDirectory
 from discovery.cluster.registry.metrics import Exposition, ReadCounts, XdsStats
 from discovery.cluster.registry.served import ServedRegistry
@@ -51,8 +51,6 @@ from discovery.cluster.registry.token_index import TokenIndex
 from discovery.cluster.store import Store
 from discovery.host.agent.host import Host
 from discovery.host.agent.view import HostView
-from discovery.integrations.envoy.identity import routes as identity
-from discovery.integrations.login.exchange import Logins
 
 
 class ApiSettings(msgspec.Struct, frozen=True):
@@ -117,8 +115,7 @@ class App:
         self.reload = settings.reload
         self.definition_errors = settings.definition_errors
         self.authority: Final = settings.authority
-        self.signing: Final = identity.Signing(registry, settings.certificate_names)
-        self.logins: Final = Logins(registry)
+        self.certificate_names = settings.certificate_names
         self.anonymous: Final = settings.anonymous
         self.allowed = settings.allowed
 
@@ -147,17 +144,21 @@ class App:
         self._callers: Final = callers.Callers(now, settings.balancers)
         self.dispatcher: Final = self._make_dispatcher(settings, now)
 
+        self.node_metrics: list[Callable[[], Iterable[Sample]]] = []
+        self.on_shutdown: list[Callable[[], Awaitable[None]]] = []
+        kinds = dict.fromkeys(route.state for route in ALL_ROUTES if route.state is not None)
+        self._states: Final[dict[type, Any]] = {kind: kind(self) for kind in kinds}  # last: they use the rest
+
     def _make_dispatcher(self, settings: ApiSettings, now: Callable[[], float]) -> Dispatcher:
         """Wrap the routes of all APIs, so that an edge forwards them and an agent records its services."""
-        node_routes = (*ROUTES, *integrations.ROUTES)
-        routes: Iterable[Route] = node_routes
+        routes: Iterable[Route] = ALL_ROUTES
         key_reads = None
         if self.link is not None:
             forwarder = Forwarder(self.link, self.registry, settings.anonymous, self.authorizer, settings.own)
             routes = [route.with_each(partial(at_edge, forwarder)) for route in routes]
             key_reads = KeyReads(self.registry, forwarder)
         if settings.host is not None:
-            routes = with_record(routes, node_routes, settings.host)
+            routes = with_record(routes, ALL_ROUTES, settings.host)
         router = Router([route.with_each(_translated).with_each(audited) for route in routes])
 
         hosts = frozenset(host.lower() for host in settings.hosts)
@@ -172,6 +173,11 @@ class App:
             now=now,
         )
         return Dispatcher(self, router, admission, self.responses, key_reads, now)
+
+    def state[State](self, kind: type[State]) -> State:
+        """Return this server's instance of a route's ``state``."""
+        state: State = self._states[kind]
+        return state
 
     def caller(self, call: Call) -> Caller:
         """Identify the client of a request, and the agent that it called. Raises NotApplied."""
@@ -223,7 +229,8 @@ class App:
         self._exposition = Exposition(self.registry, self.dispatcher.counters, server, lambda: self.reads, streams)
         if self.link is None:  # an edge cannot tell an old secret from a token
             self._exposition.add(lambda: self.tokens.samples(time.time() * 1000))
-            self._exposition.add(self.signing.audit.samples)
+            for samples in self.node_metrics:
+                self._exposition.add(samples)
 
     @property
     def reads(self) -> ReadCounts:
@@ -269,8 +276,7 @@ def make_app(
     app = App(registry, resolver, settings, now)
     server = Server(app.dispatcher.handle, app.responses.raw_problem, app)
     app.attach(server, streams)
-    server.on_shutdown.append(app.signing.audit.close)
-    server.on_shutdown.append(app.logins.key_urls.close)
+    server.on_shutdown.extend(app.on_shutdown)
     if app.link is not None:
         server.on_shutdown.append(app.link.upstream.close)
     return server

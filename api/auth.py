@@ -18,6 +18,8 @@ from aiohttp import hdrs, web
 from msgspec import structs
 from multidict import istr
 
+from discovery.api.consul_wire import paths as consul_paths
+from discovery.api.consul_wire.request import ConsulRequest
 from discovery.api.http.log_limit import REASON_CHARS_MAX, LogLimit
 from discovery.api.http.problem import BadRequest
 from discovery.api.request import containers
@@ -36,12 +38,10 @@ from discovery.cluster.catalog.fields import ConsulError
 from discovery.cluster.registry import host_removal
 from discovery.cluster.registry.served import ServedRegistry
 from discovery.cluster.registry.token_index import TokenIndex
-from discovery.integrations.consul.protocol.request import ConsulRequest
 
 logger: Final = logging.getLogger("discovery.audit")
 RECHECK_INTERVAL_S: Final = 2.0  # how often the tokens of open watches are checked
 CATCH_UP_INTERVAL_S: Final = 0.05  # limits the load that unknown tokens can put on the leader
-CONSUL_PREFIX: Final = "/v1/"
 _TOKEN_PATHS: Final = ("/api/v1/tokens/", "/v1/acl/")
 _CONSUL_TOKEN: Final = istr("X-Consul-Token")
 
@@ -332,7 +332,7 @@ def request_token(call: Call) -> str:
     headers = call.request.headers
     if text := bearer_token(headers.get(hdrs.AUTHORIZATION, "")):
         return text
-    if call.request.raw_path.startswith(CONSUL_PREFIX):
+    if call.request.raw_path.startswith(consul_paths.PREFIX):
         return headers.get(_CONSUL_TOKEN, "") or (_consul_request(call).param("token") if call.raw_query else "")
     if Fact.TAKES_TOKEN_AS_PASSWORD in call.facts:
         return _basic_password(headers.get(hdrs.AUTHORIZATION, ""))

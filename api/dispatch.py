@@ -11,7 +11,8 @@ from typing import Final
 
 from aiohttp import EMPTY_PAYLOAD, hdrs, web
 
-from discovery.api.admission import FOREIGN_PATTERNS, Admission
+from discovery.api.admission import Admission
+from discovery.api.consul_wire import paths as consul_paths
 from discovery.api.edge.routes import KeyReads, is_key_read
 from discovery.api.http import problem, read_budget
 from discovery.api.http.body import read_body
@@ -31,7 +32,6 @@ from discovery.base import limits
 from discovery.base.errors import Forbidden, MethodNotAllowed, NotFound, RegistryError, Unauthorized
 from discovery.cluster.registry import forwarded, unconfirmed
 from discovery.cluster.registry.metrics import HttpCounters
-from discovery.integrations.consul import routes as consul
 
 logger: Final = logging.getLogger(__name__)
 
@@ -118,7 +118,7 @@ class Dispatcher:
         end_token_checks = None
         try:
             if CLIENT in request.headers:
-                authorizer = await self._admission.admit_forwarded(call, route)
+                authorizer = await self._admission.admit_forwarded(call)
             if authorizer is not None:
                 await authorizer.authorize(call, endpoint)
                 if method != "GET" and not call.registry.has_leader():  # this node may have missed a revocation
@@ -141,7 +141,7 @@ class Dispatcher:
             self._app.member_news.add(request, call.access, response)
         if endpoint.permission == "read" and method != "HEAD" and is_large(response):
             return await self.transfers.send(request, response)
-        if route.pattern in FOREIGN_PATTERNS:  # native handlers serialize their own responses
+        if route.foreign_api:  # native handlers serialize their own responses
             return self._responses.serialized(request, response)
         return response
 
@@ -168,7 +168,7 @@ class Dispatcher:
         if method == "OPTIONS" and path == "*":  # the server as a whole (RFC 9110 section 9.3.7)
             return self._responses.build(204, None, "", {hdrs.ALLOW: "DELETE, GET, HEAD, OPTIONS, POST, PUT"})
         if method in ("GET", "HEAD"):  # a write is not redirected, because curl -f takes a 301 for success
-            if redirect := consul.redirect(path, query):  # like Consul, for a base URL with a trailing slash
+            if redirect := consul_paths.redirect(path, query):  # like Consul, for a base URL with a trailing slash
                 return self._responses.build(301, b"", TEXT, redirect)
             # Relative links would break below /ui/. The redirect is relative too, for a proxy that adds a prefix.
             if path in ("/ui/", "/docs/"):

@@ -14,6 +14,13 @@ from msgspec import structs
 
 from discovery.api import offline_writes
 from discovery.api.auth import request_token
+from discovery.api.consul_wire.request import (
+    ConsulRequest,
+    decode_folded,
+    decode_object,
+    report_of,
+    with_plain_errors,
+)
 from discovery.api.handlers import instances, registrations
 from discovery.api.http.body import read_body
 from discovery.api.http.raw_response import body_of
@@ -32,13 +39,6 @@ from discovery.host.agent.entries import Location, Name, name_of
 from discovery.host.agent.host import Host
 from discovery.host.agent.results import Source
 from discovery.host.agent.slow_requests import IfSlow
-from discovery.integrations.consul.protocol.request import (
-    ConsulRequest,
-    decode_folded,
-    decode_object,
-    report_of,
-    with_plain_errors,
-)
 
 Handler = Callable[[Call], Awaitable[web.StreamResponse]]
 Wrapper = Callable[[Host, Handler, Call], Awaitable[web.StreamResponse]]

@@ -14,7 +14,8 @@ import msgspec
 from aiohttp import web
 from msgspec.structs import replace
 
-from discovery.api.auth import CONSUL_PREFIX, request_token
+from discovery.api.auth import request_token
+from discovery.api.consul_wire import paths as consul_paths
 from discovery.api.http import problem
 from discovery.api.http.server import connection_of
 from discovery.api.request.context import CLIENT, Call
@@ -47,7 +48,7 @@ async def _queued(host: Host, call: Call) -> web.StreamResponse:
 
 def failure(call: Call, error: ServerError) -> web.StreamResponse:
     """Return the response to a write whose outcome is open."""
-    if call.request.raw_path.startswith(CONSUL_PREFIX):  # Consul's clients retry after a 500
+    if call.request.raw_path.startswith(consul_paths.PREFIX):  # Consul's clients retry after a 500
         return call.responses.build(500, problem.plain_text(error), problem.TEXT)
     return call.responses.problem(error)
 

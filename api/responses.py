@@ -6,6 +6,7 @@ from typing import Final
 from aiohttp import hdrs, web
 from multidict import istr
 
+from discovery.api.consul_wire import paths as consul_paths
 from discovery.api.http import problem
 from discovery.api.http.chunked import is_large
 from discovery.api.http.problem import TEXT
@@ -13,7 +14,6 @@ from discovery.api.http.raw_response import RawEncoder, has_bytes_body, is_keep_
 from discovery.api.request.context import HISTORY, JSON, REVISION
 from discovery.base.errors import RegistryError, Unauthorized
 from discovery.cluster.registry.served import ServedRegistry
-from discovery.integrations.consul import routes as consul
 
 CSP: Final = "default-src 'none'; frame-ancestors 'none'"
 _NODE: Final = istr("X-Registry-Node")
@@ -77,7 +77,7 @@ class Responses:
 
     def error(self, request: web.BaseRequest, error: RegistryError) -> web.Response:
         """Return the error in the format of the requested API: Consul clients expect plain text."""
-        if request.raw_path.startswith(consul.PREFIX):
+        if request.raw_path.startswith(consul_paths.PREFIX):
             # Consul's 401 means that ACLs are disabled
             status = 403 if isinstance(error, Unauthorized) else error.status
             return self.build(status, problem.plain_text(error), TEXT, problem.headers(error))

@@ -1,7 +1,8 @@
-"""The route table of the native API: paths, methods, parameters, responses and permissions."""
+"""The route table: paths, methods, parameters, responses and permissions. The integrations add their own routes."""
 
 from typing import Final
 
+from discovery import mounts
 from discovery.api import pages
 from discovery.api.agents import holds, instance_checks, instance_status
 from discovery.api.agents import routes as agents
@@ -37,10 +38,6 @@ from discovery.api.schema import requests, responses, views
 from discovery.api.schema.responses.check_results import CheckResults
 from discovery.api.schema.responses.outages import Outages
 from discovery.base import limits
-from discovery.integrations.envoy import rest as envoy
-from discovery.integrations.envoy.identity import routes as identity
-from discovery.integrations.login import routes as login
-from discovery.integrations.syncs import routes as syncs
 
 _LEASE_QUERY: Final = frozenset({"lease"})
 _IF_REVISION: Final = frozenset({"if_revision"})
@@ -520,29 +517,19 @@ _API_ROUTES: Final = (
             facts=[Fact.SHOWS_INSTANCES],
         ),
     ),
-    Route.of(
-        "envoy",
-        "/v3/discovery:endpoints",
-        POST=Endpoint(
-            envoy.endpoints,
-            body=envoy.REQUEST,
-            responses={200: responses.Endpoints, 304: None},
-            permission="read",
-            scope="each",
-            facts=[Fact.SHOWS_INSTANCES],
-        ),
-    ),
-    identity.ROUTE,
     *agents.ROUTES,
     *renewals.ROUTES,
-    *syncs.ROUTES,
     *feed.ROUTES,
     *tokens.ROUTES,
     whoami.ROUTE,
-    *login.ROUTES,
     *audit.ROUTES,
     *join.ROUTES,
     *rotations.ROUTES,
     *operator.HEALTH,
 )
-ROUTES: Final = pages.with_pages(_API_ROUTES)
+_MOUNTED: Final[tuple[Route, ...]] = tuple(route for module in mounts.load("routes") for route in module.ROUTES)
+
+ROUTES: Final = pages.with_pages((*_API_ROUTES, *(route for route in _MOUNTED if not route.foreign_api)))
+"""The native API, which ``/openapi.json`` describes."""
+ALL_ROUTES: Final = (*ROUTES, *(route for route in _MOUNTED if route.foreign_api))
+"""The native API, and then those of other products."""

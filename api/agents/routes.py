@@ -26,7 +26,6 @@ from discovery.base.reserved_keys.agents import ClusterSettings, Registration
 from discovery.base.reserved_keys.overlay_blocks import OverlayHosts
 from discovery.base.traffic.roles import Roles
 from discovery.cluster.registry import topics
-from discovery.integrations.traefik import reports as traefik
 
 ROUTES: Final = (
     Route.of(
@@ -146,18 +145,6 @@ ROUTES: Final = (
             responses={200: Roles},
             permission="register",
             scope="each",
-        ),
-    ),
-    Route.of(
-        "traefik_labels",
-        "/api/v1/traefik",
-        POST=Endpoint(
-            traefik.report,
-            body=traefik.BODY,
-            responses={204: None},
-            permission="register",
-            scope="each",
-            facts=[Fact.CHANGES_NO_STATE],
         ),
     ),
     Route.of(

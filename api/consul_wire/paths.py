@@ -24,3 +24,9 @@ def redirect_headers(path: str, query: str) -> dict[str, str]:
     """Return the headers of a 301 to a raw path of this server. It may depend on the state, so it is not cached."""
     target = quote(f"{path}?{query}" if query else path, safe=_URL_PUNCTUATION, errors="surrogateescape")
     return {hdrs.LOCATION: target, hdrs.CACHE_CONTROL: "no-store"}
+
+
+def redirect(path: str, query: str) -> dict[str, str] | None:
+    """Return the headers of the 301 that Consul sends for a raw path with ``//``, ``.`` or ``..``, or ``None``."""
+    canonical = clean(path)
+    return redirect_headers(canonical, query) if canonical != path and canonical.startswith(PREFIX) else None

@@ -11,8 +11,9 @@ import aiohttp
 import msgspec
 from aiohttp import hdrs, web
 
-from discovery.api.auth import CONSUL_PREFIX, Authorizer, request_token
+from discovery.api.auth import Authorizer, request_token
 from discovery.api.caller import ANONYMOUS
+from discovery.api.consul_wire import paths as consul_paths
 from discovery.api.edge import renewals
 from discovery.api.edge.fences import CheckFences
 from discovery.api.edge.identity import Identity, is_relayed
@@ -129,7 +130,7 @@ class Forwarder:
             async with call.app.quorum.required() if needs_quorum else contextlib.nullcontext():
                 reply = await self._send(call, request)
         except ServerError as error:
-            if not call.request.raw_path.startswith(CONSUL_PREFIX):
+            if not call.request.raw_path.startswith(consul_paths.PREFIX):
                 raise
             # Consul clients retry after a 500.
             return call.responses.build(500, problem.plain_text(error), TEXT, problem.headers(error))

@@ -1,6 +1,6 @@
 """What a handler may use of the application, which imports the handlers and so cannot be imported by them."""
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import AbstractContextManager
 from typing import Protocol
 
@@ -21,6 +21,7 @@ from discovery.base.model import Instance
 from discovery.base.reserved_keys.agents import AgentInfo, Caller
 from discovery.cluster.catalog.checks.allowlist import Allowlist
 from discovery.cluster.catalog.group_commit import GroupCommit
+from discovery.cluster.feed.frames import Sample
 from discovery.cluster.registry.agent_directory import AgentDirectory
 from discovery.cluster.registry.served import ServedRegistry
 from discovery.cluster.registry.token_index import TokenIndex
@@ -82,6 +83,12 @@ class Application[CallT](Protocol):
     definition_errors: Callable[[], int]
     backups: int
     restoring: bool
+    certificate_names: Callable[[], Iterable[str]]
+    node_metrics: list[Callable[[], Iterable[Sample]]]  # an edge does not export them
+    on_shutdown: list[Callable[[], Awaitable[None]]]
+
+    def state[State](self, kind: type[State]) -> State:
+        """Return this server's instance of a route's ``state``."""
 
     def refuse_during_rotation(self) -> None:
         """Raise Conflict if a new node would get only half of the cluster's credentials."""

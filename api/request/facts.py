@@ -28,12 +28,14 @@ class Fact(Enum):
     NAMES_CONSUL_SERVICE = auto()  # in the path parameter "name"
     SERVES_PROXIES = auto()  # X-Forwarded-For can name a client on another host
     SHOWS_KEYS = auto()
+    READS_BY_POST = auto()  # the body says what to read
     LISTS_ALL_INSTANCES = auto()  # as a tracker does when it starts
 
     # Where it is served
     NEEDS_NODE = auto()  # an edge lacks the data, although the request needs no permission to write
     NEEDS_AGENT = auto()  # its IDs belong to the agent that the client has called
     NEEDS_NO_STATE = auto()  # a node serves it before the cluster has formed
+    NEEDS_NO_LEADER = auto()  # although it is no GET, so a node that is cut off serves it to edges too
     CONCERNS_PROCESS = auto()  # it is about the node or edge that receives it
 
     # How an edge forwards it

@@ -27,7 +27,7 @@ def edition_for(call: Call) -> int:
 def follows_view(call: Call) -> bool:
     """Return whether a caller on this host reads instances, and has not asked for what the cluster has committed."""
     request = call.request
-    is_read = request.method in ("GET", "HEAD") or call.route == "envoy"
+    is_read = request.method in ("GET", "HEAD") or Fact.READS_BY_POST in call.facts
     if not (is_read and Fact.SHOWS_INSTANCES in call.facts):
         return False
     if _is_strong(call) or request.headers.get(VIEW) == "off":

@@ -104,6 +104,11 @@ class Route(msgspec.Struct, frozen=True):
         translate: ``async def translate(handler, call)``, which gives a request the path parameters of the native API.
             It runs before an edge forwards the request, and before an agent records it.
         ignores_final_slash: the pattern also matches with a slash at its end.
+        foreign_api: the product whose API it belongs to; empty for the native API.
+        check: ``def check(pattern, raw_query, headers)``, which raises for a request that no client may send. It runs
+            before authorization, so also before an edge forwards the request or an agent accepts it alone.
+        state: the class of what its handlers share between requests. Each server calls it once with its application,
+            when it starts. A handler gets the result from ``call.app.state``.
     """
 
     name: str
@@ -111,16 +116,19 @@ class Route(msgspec.Struct, frozen=True):
     methods: dict[str, Endpoint]
     translate: Any = None
     ignores_final_slash: bool = False
+    foreign_api: str = ""
+    check: Any = None
+    state: Any = None
 
     @classmethod
-    def of(cls, name: str, pattern: str, **methods: Endpoint) -> Route:
+    def of(cls, name: str, pattern: str, *, state: type | None = None, **methods: Endpoint) -> Route:
         """Return a route of the native API. A GET with a topic is a ``read``, and any other method is a ``write``."""
         for method, endpoint in methods.items():
             if method != "GET":
                 methods[method] = msgspec.structs.replace(endpoint, kind="write")
             elif endpoint.topic is not None:
                 methods[method] = msgspec.structs.replace(endpoint, kind="read")
-        return cls(name, pattern, methods)
+        return cls(name, pattern, methods, state=state)
 
     def with_each(self, change: Callable[[Route, str, Endpoint], Endpoint]) -> Route:
         """Return the route with each endpoint replaced by ``change(route, method, endpoint)``."""

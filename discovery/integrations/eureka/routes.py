@@ -263,7 +263,7 @@ _PATHS: Final = (
     ("svips", "svips/{vip}", {"GET": _read(partial(fetches.by_vip, "secureVipAddress"))}),
 )
 ROUTES: Final = tuple(
-    Route(f"eureka_{name}", base + path, methods, translate=_handle, ignores_final_slash=True)
+    Route(f"eureka_{name}", base + path, methods, translate=_handle, ignores_final_slash=True, foreign_api="Eureka")
     for base in _BASES
     for name, path, methods in _PATHS
 )

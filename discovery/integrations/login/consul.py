@@ -5,9 +5,11 @@ from typing import Final
 from aiohttp import web
 
 from discovery.api.auth import request_token
+from discovery.api.consul_wire.request import ConsulRequest, Handler
+from discovery.api.consul_wire.routes import route
 from discovery.api.request.context import UNCACHED_WRITE
 from discovery.api.request.facts import Fact
-from discovery.api.request.router import Endpoint, Route
+from discovery.api.request.router import Route
 from discovery.api.schema import views
 from discovery.base import limits
 from discovery.base.access import token_lifecycle
@@ -16,9 +18,8 @@ from discovery.base.errors import Forbidden, Unauthorized
 from discovery.base.model import Token
 from discovery.cluster.catalog.fields import reject
 from discovery.cluster.registry.clocks import cluster_time
-from discovery.integrations.consul.protocol.request import ConsulRequest, Handler, with_plain_errors
 from discovery.integrations.login import issuers
-from discovery.integrations.login.exchange import act_as, app_of
+from discovery.integrations.login.exchange import Logins, act_as, app_of
 
 _DISABLED: Final = "ACL support disabled"  # clients recognize a cluster without tokens by this text
 
@@ -49,7 +50,7 @@ async def login(request: ConsulRequest) -> web.Response:
     if not isinstance(method, str) or not isinstance(jwt, str):
         reject("AuthMethod and BearerToken are required")
     try:
-        return _respond(request, *await app.logins.log_in(call, jwt, method=method.lower()))
+        return _respond(request, *await call.app.state(Logins).log_in(call, jwt, method=method.lower()))
     except (Unauthorized, Forbidden) as error:
         if app.authorizer is not None:
             app.authorizer.log_denial(call, error)
@@ -87,8 +88,7 @@ async def logout(request: ConsulRequest) -> web.Response:
 
 
 def _route(path: str, method: str, handler: Handler, *facts: Fact) -> Route:
-    endpoint = Endpoint(with_plain_errors(handler), permission="open", facts=(Fact.NEEDS_NODE, *facts))
-    return Route(f"consul_acl_{path.replace('/', '_')}", f"/v1/acl/{path}", {method: endpoint})
+    return route(f"acl/{path}", "path", Fact.NEEDS_NODE, *facts, read="open", write="open", **{method: handler})
 
 
 ROUTES: Final = (

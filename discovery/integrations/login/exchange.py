@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from discovery.api.auth import Authorizer
 from discovery.api.http.request_guard import RateLimiter
 from discovery.api.http.server import client_of
+from discovery.api.request.application import Application
 from discovery.api.request.context import Call
 from discovery.base import limits
 from discovery.base.access import actors, token_lifecycle
@@ -46,7 +47,6 @@ class App(Protocol):
     """The part of :class:`discovery.api.app.App` that logins need."""
 
     authorizer: Authorizer | None
-    logins: Logins
 
 
 def app_of(call: Call) -> App:
@@ -63,8 +63,10 @@ def act_as(call: Call, name: str) -> str:
 class Logins:
     """The logins at one node."""
 
-    def __init__(self, registry: ServedRegistry) -> None:
+    def __init__(self, app: Application[Call]) -> None:
+        registry = app.registry
         self.key_urls: Final = KeyUrls(registry)
+        app.on_shutdown.append(self.key_urls.close)
         registry.conditions.append(self.key_urls.conditions)
         self._limiter: Final = RateLimiter(limits.LOGINS_MAX)
         self._quota: Final = _Quota(registry)

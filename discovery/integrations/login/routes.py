@@ -1,4 +1,4 @@
-"""The native routes: the login, and the operator's list of issuers."""
+"""The route table, and the native handlers: the login, and the operator's list of issuers."""
 
 import asyncio
 import json
@@ -21,8 +21,8 @@ from discovery.base.reserved_keys.issuer_record import Issuer
 from discovery.base.reserved_keys.issuer_rules import protects_nothing
 from discovery.cluster.registry import audit
 from discovery.cluster.registry.clocks import cluster_time
-from discovery.integrations.login import issuers, jwts, key_urls, rules
-from discovery.integrations.login.exchange import app_of
+from discovery.integrations.login import consul, issuers, jwts, key_urls, rules
+from discovery.integrations.login.exchange import Logins
 from discovery.integrations.login.responses import Issuers, IssuerView, RemovedIssuer
 
 TTL_MS_DEFAULT: Final = 3_600_000
@@ -68,7 +68,7 @@ class Login(msgspec.Struct):
 async def login(call: Call) -> web.StreamResponse:
     """Exchange a JWT for a token, or extend the token of an earlier login."""
     fields = LOGIN.read(call.body)
-    text, token = await app_of(call).logins.log_in(call, fields["jwt"], current=fields.get("token") or "")
+    text, token = await call.app.state(Logins).log_in(call, fields["jwt"], current=fields.get("token") or "")
     left_s = round(max(0.0, token.expires_ms / 1000 - cluster_time(call.registry)), 3)
     body = Login(text, token.name, token.rules, views.timestamp(token.expires_ms), left_s, left_s / 2)
     return call.json_response(body, UNCACHED_WRITE)
@@ -178,7 +178,8 @@ _PUT: Final = for_operators(
 )
 _DELETE: Final = for_operators(delete_issuer, responses={200: RemovedIssuer}, facts=[Fact.CHANGES_TOKENS])
 ROUTES: Final = (
-    Route.of("login", "/api/v1/login", POST=_LOGIN),
+    Route.of("login", "/api/v1/login", state=Logins, POST=_LOGIN),
     Route.of("issuers", "/api/v1/issuers", GET=_LIST),
     Route.of("issuer", "/api/v1/issuers/{name}", PUT=_PUT, DELETE=_DELETE),
+    *consul.ROUTES,
 )

@@ -8,6 +8,7 @@ from typing import Any, Final, cast
 
 from aiohttp import web
 
+from discovery.api.consul_wire.request import ConsulRequest
 from discovery.api.handlers.instance_search import Filters, in_namespaces
 from discovery.api.request import suspects
 from discovery.api.request.context import Call
@@ -21,7 +22,6 @@ from discovery.base.traffic.hosts import seen_from
 from discovery.cluster.catalog.fields import reject
 from discovery.cluster.registry.topics import ANYTHING
 from discovery.cluster.registry.traefik_board import HasTraefikBoard, TraefikBoard
-from discovery.integrations.consul.protocol.request import ConsulRequest
 
 RULE: Final = "read:system/traefik"
 

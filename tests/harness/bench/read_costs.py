@@ -27,15 +27,13 @@ from discovery.api.dispatch import Dispatcher
 from discovery.base import limits
 from discovery.cluster.raft.driver import Driver
 from discovery.cluster.registry import readiness
-from discovery.integrations.consul import routes as consul
 from discovery.integrations.eureka import listing
-from discovery.integrations.eureka import routes as eureka
 from harness.bench import call_counts
 
 OTHERS: Final = 100  # instances at first
 SAMPLES: Final = 3  # each function gets its lowest count, which leaves out work that is done once
 _REFUSING: Final = {"GET", "PUT", "POST", "DELETE"}  # the methods of the routes for Consul's mesh and ACLs
-ROUTES: Final = (*routes.ROUTES, *eureka.ROUTES, *(each for each in consul.ROUTES if set(each.methods) != _REFUSING))
+ROUTES: Final = tuple(each for each in routes.ALL_ROUTES if set(each.methods) != _REFUSING)
 
 _DEFAULT: Final = "/api/v1/namespaces/default"
 _WEB: Final = f"{_DEFAULT}/services/web"
@@ -168,6 +166,7 @@ UNMEASURED: Final = {
     "feed": "returns everything",
     **dict.fromkeys(("consul_snapshot", "consul_catalog_nodes", "eureka_apps"), "returns everything"),
     "consul_traefik": "needs a container host, and returns all containers with Traefik labels",
+    "consul_acl_token_self": "reads one token",
     "consul_session_info": "reads one key",
     "consul_coordinate_node": "always responds with 404",
     **dict.fromkeys(("identity", "join_ca"), "needs a CA, and reads no instances"),

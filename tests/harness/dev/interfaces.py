@@ -35,8 +35,7 @@ Bindings = dict[str, ast.expr]
 
 def routes() -> Iterator[Entry]:
     """Yield each method of each route of all APIs, with the query parameters of the native ones."""
-    modules = ("api.routes", "api.integrations")
-    for route in (route for module in modules for route in pkgutil.resolve_name(f"discovery.{module}:ROUTES")):
+    for route in pkgutil.resolve_name("discovery.api.routes:ALL_ROUTES"):
         for method, endpoint in route.methods.items():
             yield f"route {method} {_anonymous(route.pattern)}", sorted(endpoint.query)
 

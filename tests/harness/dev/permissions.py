@@ -4,10 +4,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from discovery.api.request.router import Route
-from discovery.api.routes import ROUTES
-from discovery.integrations.consul.routes import ROUTES as CONSUL_ROUTES
-from discovery.integrations.eureka.routes import ROUTES as EUREKA_ROUTES
-from discovery.integrations.login.consul import ROUTES as LOGIN_ROUTES
+from discovery.api.routes import ALL_ROUTES
 from harness.dev.tree import ROOT
 
 PAGE: Final = ROOT / "docs/reference/permissions.md"
@@ -29,8 +26,10 @@ def _listing(routes: Iterable[Route]) -> str:
 
 def with_routes(page: str) -> str:
     """Return the page with the current routes after its marker."""
-    apis = {"Native API": ROUTES, "Consul API": (*CONSUL_ROUTES, *LOGIN_ROUTES), "Eureka API": EUREKA_ROUTES}
-    sections = (f"\n## {title}\n\n```\n{_listing(routes)}\n```\n" for title, routes in apis.items())
+    apis: dict[str, list[Route]] = {}
+    for route in ALL_ROUTES:
+        apis.setdefault(route.foreign_api or "Native", []).append(route)
+    sections = (f"\n## {title} API\n\n```\n{_listing(routes)}\n```\n" for title, routes in apis.items())
     return page[: page.index(_MARKER)] + _MARKER + "".join(sections)
 
 

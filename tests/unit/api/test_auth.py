@@ -8,17 +8,16 @@ import pytest
 
 from discovery.api.auth import Authorizer
 from discovery.api.request.router import Endpoint, Route
-from discovery.api.routes import ROUTES
+from discovery.api.routes import ALL_ROUTES
 from discovery.base.access.acl import LEVEL, global_access
 from discovery.base.command import DropToken, PutToken
 from discovery.base.credentials import tokens
-from discovery.integrations.consul.routes import ROUTES as CONSUL
 from harness.api.server import serving
 from harness.dev import permissions
 
 
 def endpoints() -> Iterator[tuple[Route, str, Endpoint]]:
-    return ((route, method, endpoint) for route in (*ROUTES, *CONSUL) for method, endpoint in route.methods.items())
+    return ((route, method, endpoint) for route in ALL_ROUTES for method, endpoint in route.methods.items())
 
 
 def test_permissions_page_is_current() -> None:

@@ -267,7 +267,7 @@ async def test_long_changed_filtered_or_strong_list_is_queued_at_a_follower(
     ("path", "function"),
     [
         (NATIVE, "api.request.list_cache.CachedList.render"),
-        (HEALTH, "integrations.consul.protocol.request.ConsulRequest.respond_encoded"),
+        (HEALTH, "api.consul_wire.request.ConsulRequest.respond_encoded"),
     ],
 )
 async def test_few_pipelined_reads_skip_the_queue_in_one_iteration(

@@ -12,6 +12,7 @@ from typing import Any, Final, NoReturn
 from aiohttp import web
 from msgspec.structs import replace
 
+from discovery.api.consul_wire.request import ConsulRequest, report_of
 from discovery.api.http.problem import TEXT
 from discovery.api.request import loopback
 from discovery.api.request.fence import OUTDATED_STATUS, Fence
@@ -51,7 +52,6 @@ from discovery.integrations.consul.api.catalog_access import (
 from discovery.integrations.consul.protocol.filter import parse
 from discovery.integrations.consul.protocol.filter_fields import CHECK, SERVICE
 from discovery.integrations.consul.protocol.formats import check_json, service_json
-from discovery.integrations.consul.protocol.request import ConsulRequest, report_of
 
 _CATALOG_FIELDS: Final = frozenset({"CreateIndex", "ModifyIndex", "Proxy", "Connect"})
 

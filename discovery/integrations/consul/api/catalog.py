@@ -16,6 +16,7 @@ from typing import Any
 import msgspec
 from aiohttp import web
 
+from discovery.api.consul_wire.request import ConsulRequest, filter_items, local_address
 from discovery.api.http import read_budget
 from discovery.api.request import suspects
 from discovery.api.request.pagination import SCAN_STEP, in_slices
@@ -66,7 +67,6 @@ from discovery.integrations.consul.api.catalog_scans import ScanQuery, node_entr
 from discovery.integrations.consul.protocol.filter import Fields, parse
 from discovery.integrations.consul.protocol.filter_fields import CATALOG, NODE, SERVICE
 from discovery.integrations.consul.protocol.formats import catalog_json, node_json, service_json
-from discovery.integrations.consul.protocol.request import ConsulRequest, filter_items, local_address
 
 
 def server_entries(reader: CatalogReader) -> list[ServiceEntry]:

@@ -5,6 +5,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from discovery.api.consul_wire.request import ConsulRequest, local_address
 from discovery.api.request.pagination import in_slices
 from discovery.base.access import acl
 from discovery.base.model import Instance
@@ -19,7 +20,6 @@ from discovery.cluster.catalog.scope import AgentScope
 from discovery.cluster.catalog.writer import CatalogWriter
 from discovery.cluster.registry import topics
 from discovery.cluster.registry.topics import Topic
-from discovery.integrations.consul.protocol.request import ConsulRequest, local_address
 
 _REFUSAL_SCAN_MAX: Final = 10_000  # the scan cannot pause; an ID that it misses is treated as unknown
 

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 import msgspec
 
+from discovery.api.consul_wire.request import ConsulRequest, local_address
 from discovery.api.http import read_budget
 from discovery.api.http.chunked import SINGLE_WRITE_BYTES
 from discovery.api.request import suspects
@@ -19,7 +20,6 @@ from discovery.cluster.catalog.index import CatalogIndex, service_topic
 from discovery.cluster.catalog.reader import CatalogReader, ServiceEntry
 from discovery.cluster.registry import topics
 from discovery.cluster.store import Store
-from discovery.integrations.consul.protocol.request import ConsulRequest, local_address
 
 _RESCANNED_INSTANCES_MAX: Final = 32  # the tags of a larger service are also cached by instance
 _UNCACHED_PARAMETERS: Final = ("index", "wait", "consistent", "leader", "max_stale", "near", "pretty")

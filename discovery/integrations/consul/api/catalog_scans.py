@@ -11,6 +11,7 @@ from typing import Final
 
 import msgspec
 
+from discovery.api.consul_wire.request import ConsulRequest, local_address
 from discovery.api.http import read_budget
 from discovery.api.request.pagination import CHECKPOINT_ITEMS, SCAN_STEP, in_slices
 from discovery.base.access.acl import AccessTarget
@@ -20,7 +21,6 @@ from discovery.cluster.catalog.index import CatalogIndex
 from discovery.cluster.catalog.reader import CatalogNodes, CatalogReader, ServiceEntry
 from discovery.cluster.store import Store
 from discovery.integrations.consul.api.catalog_access import nodes_for
-from discovery.integrations.consul.protocol.request import ConsulRequest, local_address
 from discovery.integrations.consul.scans import NODE, Row, Scan, ScanKey, Subject, subject_of
 
 _SELECTED: Final = b""  # the JSON of a row if only its subject is needed

@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from aiohttp import web
 
+from discovery.api.consul_wire.request import ConsulRequest
 from discovery.api.request.pagination import in_slices
 from discovery.base import limits
 from discovery.base.command import Compare, Delete, Put, Txn, TxnDone
@@ -22,7 +23,6 @@ from discovery.cluster.catalog.fields import reject
 from discovery.cluster.registry import topics
 from discovery.cluster.registry.topics import Topic
 from discovery.cluster.store import Store
-from discovery.integrations.consul.protocol.request import ConsulRequest
 
 RETAINED_EVENTS: Final = 256
 ATTEMPTS_MAX: Final = 64

@@ -10,6 +10,7 @@ from typing import Any, Final
 import msgspec
 from aiohttp import web
 
+from discovery.api.consul_wire.request import ConsulRequest, filter_items
 from discovery.base.reserved_keys.catalog_records import STATUSES, CheckRecord, NodeRecord
 from discovery.base.traffic.selection import Position
 from discovery.cluster.catalog.fields import reject
@@ -28,7 +29,6 @@ from discovery.integrations.consul.api.catalog_scans import ScanQuery, node_entr
 from discovery.integrations.consul.protocol.filter import parse
 from discovery.integrations.consul.protocol.filter_fields import CHECK, HEALTH
 from discovery.integrations.consul.protocol.formats import check_json, node_json, service_json
-from discovery.integrations.consul.protocol.request import ConsulRequest, filter_items
 
 ANY: Final = "any"
 

@@ -12,6 +12,8 @@ from typing import Any, Final
 
 from aiohttp import web
 
+from discovery.api.consul_wire import paths
+from discovery.api.consul_wire.request import ConsulRequest
 from discovery.api.http.problem import TEXT
 from discovery.api.request.context import BYTES
 from discovery.api.request.pagination import in_slices, one_key_per_folder
@@ -30,8 +32,6 @@ from discovery.cluster.registry.topics import Topic
 from discovery.cluster.registry.write_locks import WriteLocks
 from discovery.cluster.store import Store
 from discovery.integrations.consul.kv_txn import Op, TxnOutcome, Verb, execute
-from discovery.integrations.consul.protocol import paths
-from discovery.integrations.consul.protocol.request import ConsulRequest
 
 KEY_BYTES_MAX: Final = 4_096
 _PATH: Final = paths.PREFIX + "kv/"

@@ -3,11 +3,11 @@
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
+from discovery.api.consul_wire.request import ConsulRequest
 from discovery.base.reserved_keys.catalog_records import NodeRecord
 from discovery.base.traffic import placement
 from discovery.base.traffic.selection import TIERS, Position, distance
 from discovery.integrations.consul.api.catalog_access import nodes_for
-from discovery.integrations.consul.protocol.request import ConsulRequest
 
 _CLIENT: Final = ("_agent", "_ip")
 

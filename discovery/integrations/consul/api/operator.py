@@ -9,6 +9,7 @@ from typing import Any, Final
 from aiohttp import web
 from prometheus_client.parser import text_string_to_metric_families
 
+from discovery.api.consul_wire.request import ConsulRequest, Handler
 from discovery.api.handlers.operator import METRICS_TYPE
 from discovery.api.http import read_budget
 from discovery.base.errors import NotFound
@@ -17,7 +18,6 @@ from discovery.cluster.catalog import agent_membership
 from discovery.cluster.catalog.fields import reject
 from discovery.cluster.raft.protocol.types import MemberStatus, RaftStatus
 from discovery.integrations.consul.api.status import VERSION
-from discovery.integrations.consul.protocol.request import ConsulRequest, Handler
 
 LAST_CONTACT_MS_MAX: Final = 2_000
 TRAILING_ENTRIES_MAX: Final = 250

@@ -15,6 +15,7 @@ from typing import Any, Final
 from aiohttp import web
 from msgspec.structs import replace
 
+from discovery.api.consul_wire.request import ConsulRequest
 from discovery.api.request import suspects
 from discovery.api.request.pagination import in_slices
 from discovery.base import limits
@@ -51,7 +52,6 @@ from discovery.integrations.consul.api import nearness
 from discovery.integrations.consul.api.catalog import server_entries
 from discovery.integrations.consul.api.catalog_access import reader_for, service_topics
 from discovery.integrations.consul.api.health import health_json
-from discovery.integrations.consul.protocol.request import ConsulRequest
 
 ATTEMPTS_MAX: Final = 16
 _TOPIC: Final[Topic] = topics.prefix(catalog_names.QUERIES)

@@ -12,6 +12,7 @@ from typing import Any, Final
 import msgspec
 from aiohttp import web
 
+from discovery.api.consul_wire.request import ConsulRequest
 from discovery.base import limits
 from discovery.base.errors import DiskFull, NotFound, Overloaded
 from discovery.base.model import KeyRecord
@@ -30,7 +31,6 @@ from discovery.cluster.store import Store
 from discovery.integrations.consul.api.catalog_access import reader_for, scope_for
 from discovery.integrations.consul.api.kv import wait_consistent
 from discovery.integrations.consul.kv_txn import ATTEMPTS_MAX
-from discovery.integrations.consul.protocol.request import ConsulRequest
 
 LOCK_DELAY_MS_DEFAULT: Final = 15_000
 TTL_MS_MAX: Final = limits.LEASE_TTL_MS_MAX

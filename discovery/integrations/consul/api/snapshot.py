@@ -5,13 +5,13 @@ from typing import Final
 
 from aiohttp import web
 
+from discovery.api.consul_wire.request import ConsulRequest
 from discovery.api.handlers import snapshot as native
 from discovery.api.http.body import stream_body
 from discovery.base.errors import Conflict, CorruptData
 from discovery.cluster.store import Snapshot
 from discovery.cluster.store.snapshot import backup
 from discovery.integrations.consul.protocol import snapshot_archive
-from discovery.integrations.consul.protocol.request import ConsulRequest
 
 _FOREIGN: Final = (
     "cannot restore a snapshot that Consul itself wrote; nothing was changed. Copy its keys with `consul kv export` "

@@ -9,6 +9,7 @@ from typing import Any, Final
 from aiohttp import web
 
 import discovery
+from discovery.api.consul_wire.request import ConsulRequest
 from discovery.api.request.pagination import in_slices
 from discovery.base.access.acl import FULL
 from discovery.base.config.addresses import is_loopback, split_address
@@ -21,7 +22,6 @@ from discovery.cluster.raft.protocol.types import MemberStatus
 from discovery.cluster.registry import topics
 from discovery.integrations.consul.protocol.filter import parse
 from discovery.integrations.consul.protocol.filter_fields import MEMBER
-from discovery.integrations.consul.protocol.request import ConsulRequest
 
 VERSION: Final = "1.20.0"
 """The Consul version whose API is implemented. Clients check it before they use newer features."""

@@ -8,6 +8,7 @@ from typing import Any, Final
 import msgspec
 from aiohttp import web
 
+from discovery.api.consul_wire.request import ConsulRequest, decode_folded
 from discovery.api.http import read_budget
 from discovery.api.request.pagination import in_slices
 from discovery.base import limits
@@ -34,7 +35,6 @@ from discovery.integrations.consul.api.txn_batch import (
     needs_batch,
 )
 from discovery.integrations.consul.kv_txn import READ_VERBS, VERBS, Op, OpError, OpResult, TxnPlan
-from discovery.integrations.consul.protocol.request import ConsulRequest, decode_folded
 
 _TREE_VERBS: Final = ("get-tree", "delete-tree")
 _UINT64_MAX: Final = 2**64 - 1

@@ -12,6 +12,7 @@ from typing import Any, Final, Literal, get_args
 import msgspec
 from msgspec.structs import replace
 
+from discovery.api.consul_wire.request import ConsulRequest
 from discovery.base import limits
 from discovery.base.command import Register, SetStatus
 from discovery.base.errors import RegistryError, TooLarge
@@ -35,7 +36,6 @@ from discovery.integrations.consul.api.catalog_access import (
 )
 from discovery.integrations.consul.kv_txn import READ_VERBS, Op, OpError, OpResult, TxnPlan, with_revision
 from discovery.integrations.consul.protocol.formats import check_json, node_json, service_json
-from discovery.integrations.consul.protocol.request import ConsulRequest
 
 Kind = Literal["Node", "Service", "Check"]
 KINDS: Final[tuple[Kind, ...]] = get_args(Kind)

@@ -3,7 +3,7 @@
 import asyncio
 import re
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from typing import Final, Protocol, cast
 from urllib.parse import urlsplit
 
@@ -14,6 +14,7 @@ from discovery.api.auth import Authorizer, logger, request_token
 from discovery.api.caller import AGENT_TOKEN
 from discovery.api.http.request_guard import RateLimiter
 from discovery.api.join.authority import Authority
+from discovery.api.request.application import Application
 from discovery.api.request.context import UNCACHED_WRITE, Call
 from discovery.api.request.facts import Fact
 from discovery.api.request.router import Endpoint, Route
@@ -25,7 +26,6 @@ from discovery.base.access.acl import Access, AccessTarget, parse_rule
 from discovery.base.errors import ClientError, Conflict, Forbidden, ServerError, Unauthorized
 from discovery.base.naming import sites
 from discovery.base.reserved_keys.agents import PERMISSION_TARGET
-from discovery.cluster.registry.served import ServedRegistry
 from discovery.integrations.envoy.identity.audit import IdentityAudit
 from discovery.security import identity
 
@@ -57,16 +57,14 @@ class ServiceIdentity(IdentityVersion):
 class Signing:
     """What the identity requests of one node share.
 
-    Args:
-        own_names: returns the DNS names in the node's HTTPS certificate.
-
     Attributes:
         turn: held while signing, so that a burst leaves threads for the node's other work.
     """
 
-    def __init__(self, registry: ServedRegistry, own_names: Callable[[], Iterable[str]]) -> None:
-        self.audit: Final = IdentityAudit(registry, registry.node_id)
-        self.own_names: Final = own_names
+    def __init__(self, app: Application[Call]) -> None:
+        self.audit: Final = IdentityAudit(app.registry, app.registry.node_id)
+        app.node_metrics.append(self.audit.samples)
+        app.on_shutdown.append(self.audit.close)
         self.limiter: Final = RateLimiter(limits.IDENTITY_SIGNATURES_MAX, "token")
         self.turn: Final = asyncio.Lock()
 
@@ -76,7 +74,6 @@ class _App(Protocol):
 
     authority: Authority | None
     authorizer: Authorizer | None
-    signing: Signing
 
 
 async def get(call: Call) -> web.StreamResponse:
@@ -88,7 +85,7 @@ async def get(call: Call) -> web.StreamResponse:
 
 async def post(call: Call) -> web.StreamResponse:
     """Sign a certificate that proves the identity of a service. Needs a token that names exactly that service."""
-    (namespace, service), audit = call.service_in_path(), cast(_App, call.app).signing.audit
+    (namespace, service), audit = call.service_in_path(), call.app.state(Signing).audit
     try:
         issued = await _issue(call, namespace, service)
     except ClientError as error:
@@ -109,10 +106,10 @@ def _reason(error: ClientError) -> str:
 
 
 async def _issue(call: Call, namespace: str, service: str) -> ServiceIdentity:
-    authority, signing = await _authorize(call, namespace, service), cast(_App, call.app).signing
+    authority, signing = await _authorize(call, namespace, service), call.app.state(Signing)
     signing.limiter.check(call.access.name, time.monotonic())
     id, host = mesh.identity(namespace, service), f"{service}.{namespace}.svc.{call.app.zone}"
-    _refuse_name_of_node(call, host, signing.own_names())
+    _refuse_name_of_node(call, host, call.app.certificate_names())
     csr = REQUEST.read(call.body)["csr"]
     async with signing.turn:
         issuer = authority.issuer()
@@ -183,6 +180,7 @@ def _refuse_name_of_node(call: Call, host: str, own_names: Iterable[str]) -> Non
 ROUTE: Final = Route.of(
     "identity",
     "/api/v1/namespaces/{namespace}/services/{service}/identity",
+    state=Signing,
     GET=Endpoint(get, responses={200: IdentityVersion}, permission="register", scope="exact"),
     POST=Endpoint(
         post,
@@ -191,6 +189,6 @@ ROUTE: Final = Route.of(
         responses={200: ServiceIdentity},
         permission="register",
         scope="exact",
-        facts=[Fact.CHANGES_NO_STATE],
+        facts=[Fact.CHANGES_NO_STATE, Fact.NEEDS_NO_LEADER],
     ),
 )

@@ -20,7 +20,7 @@ from discovery.api.edge.routes import is_forwarded
 from discovery.api.edge.upstream import Upstream
 from discovery.api.http import problem
 from discovery.api.request import quorum
-from discovery.api.routes import ROUTES
+from discovery.api.routes import ALL_ROUTES
 from discovery.base import feature_levels
 from discovery.base.command import Put, PutToken
 from discovery.base.credentials import tokens
@@ -28,7 +28,6 @@ from discovery.base.errors import FieldError, NotApplied, OutcomeUnknown, Unavai
 from discovery.base.reserved_keys import edge_keys
 from discovery.base.reserved_keys.agents import AgentInfo
 from discovery.client.servers import to_list
-from discovery.integrations.consul.routes import ROUTES as CONSUL_ROUTES
 from harness.api.server import serving
 from harness.waiting import until
 
@@ -116,7 +115,7 @@ def dead() -> Any:
 
 async def test_every_write_is_forwarded_with_its_target(edge: Any) -> None:
     async with scripted_node(OK) as node, edge(url(node), registration=AGENT) as client:
-        for route in (*ROUTES, *CONSUL_ROUTES):
+        for route in ALL_ROUTES:
             for method, endpoint in route.methods.items():
                 if is_forwarded(endpoint):
                     path = re.sub(r"\{[^}]*\}", "00000000000000a1", route.pattern)

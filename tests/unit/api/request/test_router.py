@@ -2,9 +2,8 @@
 
 import pytest
 
-from discovery.api import integrations
 from discovery.api.request.router import Endpoint, Route, Router
-from discovery.api.routes import ROUTES
+from discovery.api.routes import ALL_ROUTES, ROUTES
 from discovery.base.errors import InvalidInput
 from discovery.integrations.consul.routes import ROUTES as CONSUL_ROUTES
 
@@ -115,7 +114,7 @@ def test_route_names_are_unique_metric_labels() -> None:
 
 
 def test_only_a_route_that_says_so_ignores_a_final_slash() -> None:
-    router = Router((*ROUTES, *integrations.ROUTES))
+    router = Router(ALL_ROUTES)
     assert router.match("/eureka/apps/WEB/a/") == router.match("/eureka/apps/WEB/a")
     assert router.match("/eureka/apps/WEB/a") is not None
     assert router.match("/eureka/apps/WEB/a//") is None

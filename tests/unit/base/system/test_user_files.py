@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from discovery.api.consul_wire import request as consul_request
 from discovery.api.schema import codec
 from discovery.base.access import join_token
 from discovery.base.config import cluster_secret, loader, upstreams
@@ -16,7 +17,6 @@ from discovery.cli.drill import plan
 from discovery.cli.setup import join_tokens
 from discovery.client import profile
 from discovery.host.agent.files import loader as definitions
-from discovery.integrations.consul.protocol import request as consul_request
 from discovery.integrations.hooks.cni_protocol import decode_config
 from discovery.integrations.syncs.commands.common import login_source
 from discovery.integrations.syncs.kubernetes import kubeconfig

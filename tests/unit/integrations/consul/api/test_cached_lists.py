@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from discovery.api.consul_wire import request
 from discovery.base import limits
 from discovery.base.command import Put
 from discovery.base.credentials import tokens
@@ -18,7 +19,6 @@ from discovery.cluster.catalog.reader import CatalogReader
 from discovery.cluster.store import Store
 from discovery.integrations.consul.api import catalog_lists
 from discovery.integrations.consul.api.health import health_json
-from discovery.integrations.consul.protocol import request
 from discovery.integrations.consul.protocol.formats import catalog_json
 from harness.api.registry import MemoryRegistry
 from harness.api.server import serving

@@ -9,10 +9,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from discovery.api.consul_wire.request import decode_object
 from discovery.base.reserved_keys.agents import AgentInfo
 from discovery.cluster.catalog import parsing
 from discovery.cluster.catalog.fields import SERVICE_BODY, ConsulError
-from discovery.integrations.consul.protocol.request import decode_object
 from harness.api.server import serving
 from harness.waiting import until
 

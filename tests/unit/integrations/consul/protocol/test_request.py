@@ -11,12 +11,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from discovery.api.consul_wire import request
 from discovery.base import errors, limits
 from discovery.base.command import Put
 from discovery.cluster.catalog.fields import ConsulError, duration_ms, fold, fold_keys
 from discovery.cluster.catalog.index import CatalogIndex
 from discovery.integrations.consul.api import catalog, catalog_lists, catalog_scans
-from discovery.integrations.consul.protocol import request
 from discovery.integrations.consul.routes import ROUTES
 from harness.waiting import until
 
