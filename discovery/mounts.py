@@ -7,18 +7,21 @@ import importlib
 from types import ModuleType
 from typing import Final, Literal
 
-type Part = Literal["routes", "names", "tasks", "commands"]
-"""``routes`` extends the HTTP API, ``names`` a DNS worker, ``tasks`` a node or an edge, and ``commands`` the CLI."""
+type Part = Literal["routes", "names", "tasks", "commands", "run", "oci_hook"]
+"""``routes`` extends the HTTP API, ``names`` a DNS worker, ``tasks`` a node or an edge, and ``commands`` the CLI.
+
+``run`` adds a sidecar to ``discovery run``, and ``oci_hook`` is ``discovery oci-hook``, which starts without the CLI.
+"""
 
 INTEGRATIONS: Final[dict[str, tuple[Part, ...]]] = {
     "consul": ("routes", "names"),
     "eureka": ("routes",),
-    "envoy": ("routes", "tasks", "commands"),
+    "envoy": ("routes", "tasks", "commands", "run"),
     "traefik": ("routes",),
     "syncs": ("routes", "tasks", "commands"),
     "login": ("routes", "commands"),
     "dns_primary": ("names", "tasks"),
-    "hooks": ("commands",),
+    "hooks": ("commands", "oci_hook"),
 }
 
 

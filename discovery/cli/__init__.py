@@ -32,9 +32,10 @@ def main() -> None:
 
         sys.exit(supervisor.run(supervisor.read_startup(int(fd))))
     if sys.argv[1:2] == ["oci-hook"]:  # fast path: the container's start is blocked until the hook returns
-        from discovery.integrations.hooks import oci_hook
+        from discovery import mounts
 
-        sys.exit(oci_hook.main(sys.argv[2:]))
+        for hook in mounts.load("oci_hook"):
+            sys.exit(hook.main(sys.argv[2:]))
     # The imports are slow. A daemon must survive a reload meanwhile; the group unblocks SIGHUP for other commands.
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGHUP})
     gc.disable()  # imports make little garbage; the group enables it again

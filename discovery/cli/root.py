@@ -4,6 +4,7 @@ Exit codes: 0 success, 1 failure, 2 usage or configuration error. Click reports 
 :mod:`discovery.cli.common.output` reports errors from the server.
 """
 
+import functools
 import gc
 import pkgutil
 import signal
@@ -15,7 +16,9 @@ import click
 
 from discovery import __version__
 from discovery.base.system import libraries
-from discovery.cli.common.command import CONTEXT_SETTINGS, Group
+from discovery.cli.common.command import CONTEXT_SETTINGS, Group, Sections
+lazy from discovery import mounts
+lazy from discovery.cli.common.mounted import MountedCommand
 
 EPILOG: Final = """\b
 Quick start (the first two commands keep running, so start each in a separate terminal):
@@ -39,7 +42,8 @@ on stdout and its errors as JSON on stderr.
 Exit codes: 0 success, 1 failure, 2 usage or configuration error."""
 
 # By help heading: each command's name, its place in this package, and the first line of its docstring. That line is
-# repeated here so that `--help` and the completion of a command's name import no command.
+# repeated here so that `--help` and the completion of a command's name import no command. The integrations add
+# their commands to these headings.
 COMMANDS: Final = {
     "Everyday": {
         "dev": ("cli.admin.dev:dev", "Run three local nodes and a sample service."),
@@ -89,8 +93,6 @@ COMMANDS: Final = {
         "track": ("cli.daemon.track:track", "Register Docker and Podman containers by their labels."),
         "project": ("cli.services.project:project", "Let a Compose project span hosts, or list the projects."),
         "overlay": ("cli.daemon.overlay:overlay", "Let containers on different hosts call each other."),
-        "oci-hook": ("integrations.hooks.attend:hook", "Report a container from an OCI runtime hook."),
-        "attend": ("integrations.hooks.attend:attend", "Run the attendant for OCI hooks and the CNI plugin."),
     },
     "Cluster": {
         "members": ("cli.admin.cluster:members", "List the nodes and edges, or add, update or remove a member."),
@@ -106,13 +108,9 @@ COMMANDS: Final = {
         "certs": ("cli.admin.certs:certs", "Create, renew, rotate and inspect TLS certificates."),
         "secret": ("cli.admin.rotate:secret", "Manage the secret that authenticates the nodes."),
         "tokens": ("cli.admin.tokens:tokens", "Create, list, rotate and revoke API tokens and join tokens."),
-        "issuers": ("integrations.login.commands:issuers", "Let workloads log in with their platform's JWT."),
         "audit": ("cli.admin.audit:audit", "Show who changed what in the cluster."),
     },
-    "Integrations": {
-        "sync": ("integrations.syncs.commands.group:sync", "Mirror services from another cluster or registry."),
-        "xds": ("integrations.envoy.commands:xds", "Connect Envoy and gRPC clients over xDS."),
-    },
+    "Integrations": {},
     "Daemon": {
         "serve": ("cli.daemon.serve:serve", "Run a cluster node with its HTTP API and DNS server."),
         "edge": ("cli.daemon.edge:edge", "Run a host agent that does not join Raft."),
@@ -126,11 +124,27 @@ COMMANDS: Final = {
     },
 }
 # The other commands only send requests or read files, and also work on other Unix systems.
-LINUX_COMMANDS: Final = frozenset(
-    (*COMMANDS["Setup"], *COMMANDS["Daemon"], "dev", "run", "track", "oci-hook", "attend", "recover", "drill")
-)
+LINUX_COMMANDS: Final = frozenset((*COMMANDS["Setup"], *COMMANDS["Daemon"], "dev", "run", "track", "recover", "drill"))
 
-_LOCATIONS: Final = {name: place for section in COMMANDS.values() for name, (place, _) in section.items()}
+_OWN: Final = {name: row for section in COMMANDS.values() for name, row in section.items()}
+
+
+@functools.cache
+def _mounted() -> dict[str, MountedCommand]:
+    """Return the commands of the integrations, by name."""
+    return {command.name: command for part in mounts.load("commands") for command in part.COMMANDS}
+
+
+def entry(name: str) -> tuple[str, str]:
+    """Return a command's place and summary. Raises KeyError. For one of :data:`COMMANDS`, this loads no integration."""
+    if name in _OWN:
+        return _OWN[name]
+    command = _mounted()[name]
+    return command.place, command.summary
+
+
+def _needs_linux(name: str) -> bool:
+    return name in LINUX_COMMANDS if name in _OWN else _mounted()[name].needs_linux
 
 
 class _LazyCommands(Mapping[str, click.Command]):
@@ -140,25 +154,35 @@ class _LazyCommands(Mapping[str, click.Command]):
     """
 
     def __getitem__(self, name: str) -> click.Command:
+        place, _ = entry(name)
         libraries.import_msgspec()
-        command: click.Command = pkgutil.resolve_name(f"discovery.{_LOCATIONS[name]}")
+        command: click.Command = pkgutil.resolve_name(f"discovery.{place}")
         return command
 
     def __iter__(self) -> Iterator[str]:
-        return iter(_LOCATIONS)
+        return iter([*_OWN, *_mounted()])
 
     def __len__(self) -> int:
-        return len(_LOCATIONS)
+        return len(_OWN) + len(_mounted())
 
 
-@click.group(
-    cls=Group,
-    commands=_LazyCommands(),
-    command_sections={heading: list(section) for heading, section in COMMANDS.items()},
-    summaries={name: summary for section in COMMANDS.values() for name, (_, summary) in section.items()},
-    epilog=EPILOG,
-    context_settings=CONTEXT_SETTINGS,
-)
+class _RootGroup(Group):
+    """The group that describes its commands without importing them."""
+
+    def summary(self, name: str) -> str:
+        _, summary = entry(name)
+        return summary
+
+    def command_sections(self) -> Sections:
+        sections = {heading: list(section) for heading, section in COMMANDS.items()}
+        for command in _mounted().values():
+            names = sections[command.heading]
+            position = names.index(command.before) if command.before in names else len(names)
+            names.insert(position, command.name)
+        return sections
+
+
+@click.group(cls=_RootGroup, commands=_LazyCommands(), epilog=EPILOG, context_settings=CONTEXT_SETTINGS)
 @click.version_option(__version__, prog_name="discovery", message="%(prog)s %(version)s")
 @click.pass_context
 def group(ctx: click.Context) -> None:
@@ -168,7 +192,7 @@ def group(ctx: click.Context) -> None:
         gc.enable()
     if ctx.invoked_subcommand not in ("serve", "edge"):  # their supervisor unblocks it once it can reload
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGHUP})
-    if ctx.invoked_subcommand in LINUX_COMMANDS and not sys.platform.startswith("linux"):
+    if not sys.platform.startswith("linux") and ctx.invoked_subcommand and _needs_linux(ctx.invoked_subcommand):
         click.echo(
             f"error: `discovery {ctx.invoked_subcommand}` runs only on Linux, not on {sys.platform}; "
             "run it in a Linux container or virtual machine",

@@ -16,9 +16,10 @@ from typing import Any
 import pytest
 import yaml
 
-from discovery.integrations.syncs.kubernetes import credentials, kubeconfig, reflector
+from discovery.base.kubernetes import credentials, kubeconfig
+from discovery.base.kubernetes.transport import ApiConfig, ApiServerError
+from discovery.integrations.syncs.kubernetes import reflector
 from discovery.integrations.syncs.kubernetes.client import ResourceClient
-from discovery.integrations.syncs.kubernetes.transport import ApiConfig, ApiServerError
 from harness.cluster.nodes import HOST, free_port
 from harness.cluster.requirements import PROGRAM, require_client
 from harness.fakes.kubernetes_mirror import WAIT_S, running_mirror

@@ -11,9 +11,10 @@ from typing import Any
 
 import pytest
 
-from discovery.integrations.syncs.kubernetes import client, kubeconfig
+from discovery.base.kubernetes import kubeconfig
+from discovery.base.kubernetes.transport import ApiServerError
+from discovery.integrations.syncs.kubernetes import client
 from discovery.integrations.syncs.kubernetes.export.convert import derived_name
-from discovery.integrations.syncs.kubernetes.transport import ApiServerError
 from harness.cluster.installations import Deployment
 from harness.cluster.link import Link
 from harness.cluster.nodes import HOST, Node, free_port, request, running_node

@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 
 from discovery.base import limits
+from discovery.base.kubernetes.credentials import StoredCredentials
+from discovery.base.kubernetes.transport import ApiConfig, ApiServerError
 from discovery.integrations.syncs.kubernetes import client, reflector
-from discovery.integrations.syncs.kubernetes.credentials import StoredCredentials
-from discovery.integrations.syncs.kubernetes.transport import ApiConfig, ApiServerError
 from harness.cluster.nodes import HOST, Node, free_port, request
 from harness.fakes.kubernetes import ApiServer, Fault, RequestKind, bookmark, error, event, pod, status
 from harness.fakes.kubernetes_mirror import WAIT_S, Mirror, running_mirror

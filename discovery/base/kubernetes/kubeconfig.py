@@ -17,16 +17,16 @@ import httpx2
 import msgspec
 import yaml
 
-from discovery.base.syntax import inputs
-from discovery.base.system import user_files
-from discovery.integrations.syncs.kubernetes.credentials import (
+from discovery.base.kubernetes.credentials import (
     PLUGIN_VERSIONS,
     CredentialError,
     CredentialSource,
     ExecPlugin,
     StoredCredentials,
 )
-from discovery.integrations.syncs.kubernetes.transport import ApiConfig, tls_context
+from discovery.base.kubernetes.transport import ApiConfig, tls_context
+from discovery.base.syntax import inputs
+from discovery.base.system import user_files
 
 SERVICE_ACCOUNT_DIR: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 """The directory with a pod's token and the cluster's CA (Kubernetes: "Accessing the API from a Pod")."""

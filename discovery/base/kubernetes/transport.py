@@ -17,13 +17,13 @@ import msgspec
 from discovery import __version__
 from discovery.base import limits
 from discovery.base.credentials import client_tls, pem_files
-from discovery.base.system import user_files
-from discovery.integrations.syncs.kubernetes.credentials import (
+from discovery.base.kubernetes.credentials import (
     Credential,
     CredentialError,
     CredentialSource,
     StoredCredentials,
 )
+from discovery.base.system import user_files
 
 CONNECT_S_MAX: Final = 5.0
 _ACCEPT: Final = "application/json, */*"  # as in kubectl; the signing keys have a media type of their own

@@ -92,33 +92,22 @@ class Command(click.Command):
 
 
 class Group(Command, click.Group):
-    """A group that lists its commands under headings and never truncates their summaries.
-
-    Args:
-        command_sections: command names by heading. The remaining commands are listed first.
-        summaries: the summaries by command name, for commands that are slow to load.
-    """
+    """A group that lists its commands under headings and never truncates their summaries."""
 
     command_class = Command
 
-    def __init__(
-        self,
-        *args: Any,
-        command_sections: Sections | None = None,
-        summaries: Mapping[str, str] | None = None,
-        **kwargs: Any,
-    ) -> None:
-        super().__init__(*args, **kwargs)
-        self.command_sections = command_sections or {}
-        self._summaries = summaries or {}
+    def command_sections(self) -> Sections:
+        """Return command names by heading. The remaining commands are listed first."""
+        return {}
 
-    def _summary(self, name: str) -> str:
-        return self._summaries.get(name) or self.commands[name].get_short_help_str(sys.maxsize)
+    def summary(self, name: str) -> str:
+        """Return the line that describes a command in the list of commands."""
+        return self.commands[name].get_short_help_str(sys.maxsize)
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
         """Complete the name of a command or an option. Unlike click's method, this loads no command."""
         names = [name for name in self.list_commands(ctx) if name.startswith(incomplete)]
-        commands = [CompletionItem(name, help=self._summary(name)) for name in names]
+        commands = [CompletionItem(name, help=self.summary(name)) for name in names]
         return commands + click.Command.shell_complete(self, ctx, incomplete)
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
@@ -154,10 +143,10 @@ class Group(Command, click.Group):
         all_names = self.list_commands(ctx)
         width = max(map(len, all_names), default=0)
         with formatter.section("Commands"):
-            for label, names in _group(all_names, self.command_sections, ""):
+            for label, names in _group(all_names, self.command_sections(), ""):
                 if label:
                     formatter.write(f" [{label}]\n")
-                formatter.write_dl([(name.ljust(width), self._summary(name)) for name in names])
+                formatter.write_dl([(name.ljust(width), self.summary(name)) for name in names])
 
 
 @contextlib.contextmanager

@@ -1,7 +1,6 @@
 """``discovery run``: run a command and keep it registered while it runs."""
 
 import os
-import signal
 import sys
 import time
 from collections.abc import Callable, Sequence
@@ -12,50 +11,52 @@ from typing import Any, Final
 
 import click
 
+from discovery import mounts
 from discovery.base.model import Instance, Port
 from discovery.base.system.sd_notify import Notifier
 from discovery.base.traffic import meta_keys
 from discovery.base.validation import address_rules, field_errors, instance_rules, number_rules
 from discovery.cli.common import options, targets
-from discovery.cli.common.command import CONNECTION_SECTION, Command, as_usage_error
+from discovery.cli.common.command import CONNECTION_SECTION, Command
 from discovery.cli.services import agent_checks, defaults, instance, run_check, run_manager
 from discovery.cli.services.defaults import RegisteringClient
 from discovery.cli.services.run_process import TERMINATION_SIGNALS, Child, StartError
-from discovery.client.http import Client
+from discovery.cli.services.run_sidecar import Sidecar, StartSidecar
 from discovery.client.registration import KeepAlive, Registration
 from discovery.client.registration_state import DEREGISTER_TIMEOUT_S
 from discovery.client.servers import to_list
 from discovery.client.service_names import Service
-from discovery.integrations.envoy.mesh import SidecarError
-lazy from discovery.integrations.envoy.mesh import plan, sidecar
-lazy from discovery.integrations.envoy.mesh.sidecar import Sidecar
 
 POLL_S: Final = 0.02  # used only while a signal is deferred
-RELOAD_AFTER_S: Final = 2.0  # --mesh-signal would end a command that has not yet installed its handler
+RELOAD_AFTER_S: Final = 2.0  # a sidecar's signal would end a command that has not yet installed its handler
 WAIT_S_MAX: Final = 3600.0
 PLACEHOLDER_ADDRESS: Final = "192.0.2.1"  # stands for the default address during validation
 NEVER: Final = float("inf")
+_PARTS: Final = mounts.load("run")
+
+
+def _sidecar_options[F: Callable[..., Any]](function: F) -> F:
+    decorators = [option for part in _PARTS for option in part.OPTIONS]
+    for option in reversed(decorators):  # decorators apply from the bottom up
+        function = option(function)
+    return function
 
 
 @click.command(
     cls=Command,
-    epilog="""\b
+    epilog=f"""\b
 Examples:
   discovery run web --port http=8080 -- python3 -m http.server 8080
   discovery run web --address 10.0.0.7 --port http=8080 --ttl 5 --drain 10 --grace 20 \\
       --server http://10.0.0.1:8500 --server http://10.0.0.2:8500 -- /usr/bin/web-server
   discovery run web -a 10.0.0.7 -p http=8080 --check-http http/healthz -- /usr/bin/web-server
-  discovery run web --port http=8080 --mesh --upstream api=9191 -- /usr/bin/web-server
-
+{"".join(part.EXAMPLES for part in _PARTS)}
 CMD starts even if no server is reachable. A heartbeat is sent every third of the TTL, and a lost
 registration is restored automatically.
 
 With checks, the instance is not_ready, and so absent from DNS, unless all checks pass. A failing check never stops CMD.
 
-With --mesh, CMD must listen only on loopback. Each port NAME is registered as mesh-NAME, on which Envoy admits the
-services in `discovery service set --allow-from`. --port mesh-NAME=N fixes its number, and --port envoy-metrics=N serves
-/metrics. CMD finds tls/identity.pem and tls/ca.pem in $DISCOVERY_MESH_DIR.
-
+{"".join(part.PARAGRAPHS for part in _PARTS)}\
 On SIGTERM, SIGINT or SIGQUIT, the instance is removed from DNS and, after --drain, deregistered. CMD then receives the
 signal. After --grace, CMD and its descendants are killed. A second signal skips the drain. Other signals are forwarded
 unchanged, except those for job control. Orphaned processes are reaped, so this command can be PID 1 of a container.
@@ -71,7 +72,7 @@ The exit code is that of CMD, 128+N if signal N terminated it, or 126 or 127 if 
             "--check-rise",
             "--check-fall",
         ),
-        "Service mesh": ("--mesh", "--upstream", "--mesh-dir", "--mesh-signal"),
+        **{heading: flags for part in _PARTS for heading, flags in part.SECTIONS.items()},
         "Lease and shutdown": ("--ttl", "--drain", "--grace"),
         **CONNECTION_SECTION,
     },
@@ -88,27 +89,7 @@ The exit code is that of CMD, 128+N if signal N terminated it, or 126 or 127 if 
 @options.duration(
     "--grace", "grace_s", help="Time for CMD to exit after the signal before it is killed  [default: no limit]"
 )
-@click.option(
-    "--mesh", is_flag=True, help="Give CMD a certificate, and put its ports behind an Envoy that requires mutual TLS"
-)
-@click.option(
-    "--upstream",
-    "upstreams",
-    multiple=True,
-    metavar="[NS/]SERVICE[:PORT]=LOCAL",
-    help="Let CMD call a service of the mesh at 127.0.0.1:LOCAL (repeatable). PORT is a port name; "
-    "without it, the port that is unnamed or named http",
-)
-@options.directory(
-    "--mesh-dir",
-    help="Folder for the certificate and Envoy's files  [default: discovery-mesh/NS/SERVICE/ID in /var/lib "
-    "for root, else in ~/.local/state]",
-)
-@click.option(
-    "--mesh-signal",
-    type=options.Choice(("HUP", "USR1", "USR2")),
-    help="Signal that makes CMD read the certificate again; it is sent after each renewal",
-)
+@_sidecar_options
 @click.option(
     "--check-http",
     multiple=True,
@@ -148,22 +129,20 @@ def run(
     fall: int,
     servers: Sequence[str],
     token_file: Path | None,
-    mesh: bool,
-    upstreams: Sequence[str],
-    mesh_dir: Path | None,
-    mesh_signal: str | None,
     **fields: Any,
 ) -> None:
     """Run a command and keep it registered while it runs.
 
     CMD is registered as an instance of SERVICE.
     """
+    start_sidecar = _take_sidecar_options(fields)
     target, instance_id = targets.instance_or_service(service, instance_id, namespace)
     name = instance_id or defaults.default_id(fields["ports"])
-    _validate_instance(target, name, ttl, fields)
+    validate = partial(_validate_instance, target, name, ttl, fields)
+    validate()
     client = RegisteringClient(to_list(servers, learns=True), options.credentials(_log), token_file=token_file)
     sidecar: Sidecar | None = None
-    checked = {**fields, "addresses": []} if mesh else fields
+    checked = {**fields, "addresses": []} if start_sidecar else fields
     path = target.path("instances", name)
 
     def checked_address(port: int) -> str:
@@ -174,16 +153,9 @@ def run(
         _log(f"warning: {warning}")
     notifier = Notifier()
 
-    if mesh:
-        try:
-            sidecar = _create_sidecar(target, name, fields, upstreams, mesh_dir, client)
-            _start_sidecar(sidecar, target, name, ttl, fields)
-        except SidecarError as error:
-            raise click.ClickException(str(error)) from error
+    if start_sidecar:
+        sidecar = start_sidecar(target, name, fields, validate, client, _log)
         checks.insert(0, sidecar)
-    for option, value in (("--upstream", upstreams), ("--mesh-dir", mesh_dir), ("--mesh-signal", mesh_signal)):
-        if value and not mesh:
-            raise click.UsageError(f"{option} works only in the mesh: add --mesh")
     child = _start_command(command, sidecar, notifier)
     registration = Registration(lambda: client, path, _body(fields, is_checked=bool(checks)), ttl, _log)
     keep_alive = KeepAlive(registration, drain_s)
@@ -200,8 +172,13 @@ def run(
     keep_alive.start()
     leave_s = DEREGISTER_TIMEOUT_S + drain_s + (0 if sidecar is None else sidecar.drain_s_max)
     shutdown = Shutdown(leave_s, NEVER if grace_s is None else grace_s)
-    reload_signal = signal.Signals[f"SIG{mesh_signal.upper()}"] if mesh_signal else None
-    sys.exit(_supervise(child, keep_alive, shutdown, sidecar, reload_signal))
+    sys.exit(_supervise(child, keep_alive, shutdown, sidecar))
+
+
+def _take_sidecar_options(values: dict[str, Any]) -> StartSidecar | None:
+    """Remove the options of the integrations from ``values``, and return the start of the sidecar that they ask for."""
+    starts: list[StartSidecar | None] = [part.take_options(values) for part in _PARTS]
+    return next(filter(None, starts), None)
 
 
 def _body(fields: dict[str, Any], *, is_checked: bool) -> dict[str, object]:
@@ -209,15 +186,6 @@ def _body(fields: dict[str, Any], *, is_checked: bool) -> dict[str, object]:
     if is_checked:
         fields = {**fields, "meta": [*fields["meta"], (meta_keys.CHECKED_BY, "run")]}
     return instance.registration_body(**fields)
-
-
-def _start_sidecar(sidecar: Sidecar, service: Service, name: str, ttl: float | None, fields: dict[str, Any]) -> None:
-    """Put the sidecar's ports and metadata in ``fields``, and run it until `discovery run` exits."""
-    fields["ports"] = sidecar.registered_ports
-    fields["meta"] = [*fields["meta"], *sidecar.registered_meta]
-    _validate_instance(service, name, ttl, fields)
-    click.get_current_context().call_on_close(sidecar.stop)
-    sidecar.start()
 
 
 def _start_command(command: Sequence[str], sidecar: Sidecar | None, notifier: Notifier) -> Child:
@@ -233,26 +201,6 @@ def _start_command(command: Sequence[str], sidecar: Sidecar | None, notifier: No
     if relay is not None:
         relay.start()
     return child
-
-
-def _create_sidecar(
-    service: Service,
-    name: str,
-    fields: dict[str, Any],
-    upstreams: Sequence[str],
-    folder: Path | None,
-    client: Client,
-) -> Sidecar:
-    """Return a sidecar whose clients share the servers and the token of ``client``. Raises SidecarError."""
-
-    def connect() -> Client:
-        return Client(client.server_list, client.token, token_file=client.token_file)
-
-    if fields["status"] is not None:
-        raise click.UsageError("--status cannot be combined with --mesh, because the sidecar sets the status")
-    with as_usage_error(ValueError):
-        ports = plan.parse(service, fields["ports"], upstreams)
-    return sidecar.Sidecar(ports, name, folder, connect, _log)
 
 
 def _parse_checks(
@@ -361,18 +309,16 @@ class Shutdown:
         return max(0.0, min(WAIT_S_MAX, self.kill_at - now))
 
 
-def _supervise(
-    child: Child, keep_alive: KeepAlive, shutdown: Shutdown, sidecar: Sidecar | None, reload_signal: int | None
-) -> int:
+def _supervise(child: Child, keep_alive: KeepAlive, shutdown: Shutdown, sidecar: Sidecar | None) -> int:
     """Handle signals until CMD exits, then deregister. Return the exit code."""
     reloads_from = time.monotonic() + RELOAD_AFTER_S
     while child.exit_code is None:
         timeout_s = NEVER if sidecar is None else sidecar.tend()
-        if sidecar is not None and reload_signal and not shutdown.is_requested:
+        if sidecar is not None and sidecar.reload_signal and not shutdown.is_requested:
             if (early_s := reloads_from - time.monotonic()) > 0:
                 timeout_s = min(timeout_s, early_s)
             elif sidecar.take_renewal():
-                child.send(reload_signal)
+                child.send(sidecar.reload_signal)
         event = child.wait(min(timeout_s, shutdown.timeout_s(time.monotonic())))
         now = time.monotonic()
         if event is not None:

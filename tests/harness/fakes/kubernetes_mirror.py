@@ -3,9 +3,9 @@
 import contextlib
 from collections.abc import Iterator, Sequence
 
+from discovery.base.kubernetes.transport import ApiConfig
 from discovery.integrations.syncs.kubernetes.objects import Object, ReflectorStatus, Resource
 from discovery.integrations.syncs.kubernetes.reflector import Reflector
-from discovery.integrations.syncs.kubernetes.transport import ApiConfig
 from harness.waiting import eventually
 
 WAIT_S = 60.0

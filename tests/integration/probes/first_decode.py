@@ -9,10 +9,10 @@ from concurrent.futures import ThreadPoolExecutor
 import msgspec
 
 from discovery.base.errors import CorruptData
+from discovery.base.kubernetes.credentials import PLUGIN_VERSIONS, ExecPlugin
+from discovery.base.kubernetes.transport import ApiConfig
 from discovery.cluster.store.snapshot import backup
-from discovery.integrations.syncs.kubernetes.credentials import PLUGIN_VERSIONS, ExecPlugin
 from discovery.integrations.syncs.kubernetes.source import Cluster, ObjectCache
-from discovery.integrations.syncs.kubernetes.transport import ApiConfig
 from harness.fakes.kubernetes import ApiServer, Fault, error, event, pod, status
 from harness.waiting import eventually
 

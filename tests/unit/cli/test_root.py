@@ -7,9 +7,10 @@ import sys
 import pytest
 
 from discovery.cli import root
+from discovery.cli.common.mounted import MountedCommand
 
-LOCATIONS = {name: place for section in root.COMMANDS.values() for name, (place, _) in section.items()}
-SUMMARIES = {name: summary for section in root.COMMANDS.values() for name, (_, summary) in section.items()}
+LOCATIONS = {name: root.entry(name)[0] for name in root.group.commands}
+SUMMARIES = {name: root.entry(name)[1] for name in root.group.commands}
 
 
 def run(*arguments, **environment):
@@ -23,7 +24,7 @@ def run(*arguments, **environment):
 
 
 def module_of(name):
-    return "discovery.cli." + LOCATIONS[name].partition(":")[0]
+    return "discovery." + LOCATIONS[name].partition(":")[0]
 
 
 def test_each_command_is_listed_under_its_own_name():
@@ -54,6 +55,24 @@ def test_instances_does_not_import_slow_modules_that_it_seldom_needs():
 
     assert module_of("instances") in loaded
     assert not loaded & {"discovery.cli.explain.collect", "ctypes", "logging", "tempfile", "typing_extensions"}
+
+
+@pytest.mark.parametrize("name", ["status", "instances", "serve", "init"])
+def test_core_command_loads_no_integration(name):
+    _, loaded = run(name, "--help")
+
+    assert module_of(name) in loaded
+    assert "discovery.integrations" not in loaded
+
+
+def test_mounted_command_is_listed_under_its_heading(monkeypatch):
+    mounted = [
+        MountedCommand("first", "", "", heading="Daemon", before="serve"),
+        MountedCommand("last", "", "", heading="Daemon", before="removed"),
+    ]
+    monkeypatch.setattr(root, "_mounted", lambda: {command.name: command for command in mounted})
+
+    assert root.group.command_sections()["Daemon"] == ["first", "serve", "edge", "health", "last"]
 
 
 def test_command_runs_with_garbage_collection():

@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from discovery.cli.root import COMMANDS
+from discovery import mounts
+from discovery.cli import root
 from harness.dev.tree import (
     ROOT,
     harness_files,
@@ -121,8 +122,9 @@ def referenced_modules(path):
 
 
 def test_every_module_is_used():
-    places = (place for section in COMMANDS.values() for place, _ in section.values())
+    places = (place for place, _ in map(root.entry, root.group.commands))
     used = {f"discovery.{place.partition(':')[0]}" for place in places}
+    used |= {f"discovery.integrations.{name}.{part}" for name, parts in mounts.INTEGRATIONS.items() for part in parts}
     for path in [*code_files(), *suite_files(), ROOT / "Makefile"]:
         used |= referenced_modules(path) - {module_name(path)}
     modules = {module_name(path) for path in code_files() if path.name not in ("__init__.py", "__main__.py")}

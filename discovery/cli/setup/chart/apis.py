@@ -11,11 +11,11 @@ from typing import Any, Final
 
 import httpx2
 
+from discovery.base.kubernetes import kubeconfig
+from discovery.base.kubernetes.transport import Transport
 from discovery.cli.setup.errors import SetupError
 from discovery.client.http import Client
 from discovery.client.problem import format_problem
-from discovery.integrations.syncs.kubernetes import kubeconfig
-from discovery.integrations.syncs.kubernetes.transport import Transport
 
 logger: Final = logging.getLogger(__name__)
 

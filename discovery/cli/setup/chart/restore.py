@@ -21,6 +21,7 @@ import click
 from discovery.base import limits
 from discovery.base.access import trust
 from discovery.base.errors import CorruptData, InvalidInput
+from discovery.base.kubernetes.transport import ApiServerError
 from discovery.base.system import atomic_file, user_files
 from discovery.cli.common import output
 from discovery.cli.common.progress import polls
@@ -35,7 +36,6 @@ from discovery.cluster.registry import lost_data
 from discovery.cluster.store import Store
 from discovery.cluster.store.snapshot import backup
 from discovery.daemon.node import bootstrap
-from discovery.integrations.syncs.kubernetes.transport import ApiServerError
 from discovery.security import ca
 
 CA_FIELD: Final = "cluster-ca.pem"

@@ -48,6 +48,7 @@ class Sidecar:
         instance: the ID of the instance.
         path: the sidecar's folder, or ``None`` for the default.
         connect: returns a new client of the cluster. Each thread needs its own.
+        reload_signal: the signal that makes the command read its certificate again.
 
     Attributes:
         registered_ports: the ports to register in place of those of the command.
@@ -66,7 +67,9 @@ class Sidecar:
         path: Path | None,
         connect: Callable[[], http.Client],
         log: Callable[[str], None],
+        reload_signal: int | None = None,
     ) -> None:
+        self.reload_signal: Final = reload_signal
         self._plan, self._connect, self._log = plan, connect, log
         self._renewed: Final = threading.Event()
         self._mutex: Final = threading.Lock()  # guards _admission and _raw

@@ -19,14 +19,14 @@ from discovery.integrations.syncs.commands import common as shared
 from discovery.integrations.syncs.engine.model import CLUSTER_META_KEY, Owner
 from discovery.integrations.syncs.engine.work_queue import WorkQueue
 from discovery.integrations.syncs.kubernetes.convert import ANSWER_MODES, AnswerMode
+lazy from discovery.base.kubernetes import kubeconfig as kubeconfigs
+lazy from discovery.base.kubernetes.transport import ApiConfig
 lazy from discovery.cli.setup.login import OVERRIDES
 lazy from discovery.integrations.syncs.commands.login_file import logged_in
 lazy from discovery.integrations.syncs.engine.tasks import Task
-lazy from discovery.integrations.syncs.kubernetes import kubeconfig as kubeconfigs
 lazy from discovery.integrations.syncs.kubernetes.export.status import ExportStatus
 lazy from discovery.integrations.syncs.kubernetes.export.writer import Exporter
 lazy from discovery.integrations.syncs.kubernetes.source import Cluster, KubernetesSource, ObjectCache
-lazy from discovery.integrations.syncs.kubernetes.transport import ApiConfig
 
 logger: Final = logging.getLogger(__name__)
 

@@ -25,6 +25,8 @@ from discovery.base.access import join_token
 from discovery.base.access.join_token import JoinToken
 from discovery.base.credentials import client_tls
 from discovery.base.errors import InvalidInput
+from discovery.base.kubernetes.credentials import CredentialError
+from discovery.base.kubernetes.transport import ApiServerError
 from discovery.base.reserved_keys import sync_tokens
 from discovery.base.system import atomic_file, user_files
 from discovery.cli.setup import login
@@ -32,8 +34,6 @@ from discovery.cli.setup.chart.apis import Field
 from discovery.cli.setup.errors import SetupError
 from discovery.client import known_cluster, profile
 from discovery.client.http import API, Client, Unreachable
-from discovery.integrations.syncs.kubernetes.credentials import CredentialError
-from discovery.integrations.syncs.kubernetes.transport import ApiServerError
 
 logger: Final = logging.getLogger(__name__)
 

@@ -9,16 +9,16 @@ import httpx2
 import msgspec
 
 from discovery.base import limits
-from discovery.base.text import printable
-from discovery.integrations.syncs.kubernetes.credentials import CredentialError
-from discovery.integrations.syncs.kubernetes.objects import KINDS, Resource
-from discovery.integrations.syncs.kubernetes.transport import (
+from discovery.base.kubernetes.credentials import CredentialError
+from discovery.base.kubernetes.transport import (
     ApiConfig,
     ApiServerError,
     InvalidResponse,
     Transport,
     split_events,
 )
+from discovery.base.text import printable
+from discovery.integrations.syncs.kubernetes.objects import KINDS, Resource
 
 PAGE_SIZE: Final = 500
 PAGE_S_MAX: Final = 30.0

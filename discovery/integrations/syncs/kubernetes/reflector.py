@@ -16,6 +16,7 @@ from typing import Any, Final, Protocol
 
 import msgspec
 
+from discovery.base.kubernetes.transport import ApiConfig, ApiServerError, InvalidResponse
 from discovery.base.retry.backoff import retry_delay_s
 from discovery.base.text import printable
 from discovery.integrations.syncs.engine.model import Outage
@@ -29,7 +30,6 @@ from discovery.integrations.syncs.kubernetes.objects import (
     Resource,
     Service,
 )
-from discovery.integrations.syncs.kubernetes.transport import ApiConfig, ApiServerError, InvalidResponse
 
 WATCH_S: Final = 60  # the API server then ends the watch
 RELIST_S: Final = 300.0

@@ -14,6 +14,7 @@ from typing import Final
 import msgspec
 from prometheus_client.core import Metric
 
+from discovery.base.kubernetes.transport import ApiConfig, ApiServerError
 from discovery.base.reserved_keys.sync_keys import ManagedSettings
 from discovery.integrations.syncs.engine import takeover
 from discovery.integrations.syncs.engine.model import (
@@ -34,7 +35,6 @@ from discovery.integrations.syncs.engine.trust import RECHECK_S
 from discovery.integrations.syncs.kubernetes.convert import AnswerMode, desired_state, located
 from discovery.integrations.syncs.kubernetes.objects import EndpointSlice, Object, ReflectorStatus, Resource, Service
 from discovery.integrations.syncs.kubernetes.reflector import Reflector, read_service
-from discovery.integrations.syncs.kubernetes.transport import ApiConfig, ApiServerError
 
 logger: Final = logging.getLogger(__name__)
 

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from discovery.integrations.syncs.kubernetes import credentials
-from discovery.integrations.syncs.kubernetes.credentials import (
+from discovery.base.kubernetes import credentials
+from discovery.base.kubernetes.credentials import (
     PLUGIN_INTERVAL_S_MIN,
     PLUGIN_VERSIONS,
     CredentialError,

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 import yaml
 
-from discovery.integrations.syncs.kubernetes import kubeconfig
-from discovery.integrations.syncs.kubernetes.kubeconfig import KubeconfigError
-from discovery.integrations.syncs.kubernetes.transport import ApiConfig, tls_context
+from discovery.base.kubernetes import kubeconfig
+from discovery.base.kubernetes.kubeconfig import KubeconfigError
+from discovery.base.kubernetes.transport import ApiConfig, tls_context
 from discovery.security import ca
 
 SECRET = "s3cr3t"

@@ -10,8 +10,8 @@ import sys
 import httpx2
 import pytest
 
-from discovery.integrations.syncs.kubernetes import kubeconfig
-from discovery.integrations.syncs.kubernetes.transport import InvalidResponse, Transport, split_events
+from discovery.base.kubernetes import kubeconfig
+from discovery.base.kubernetes.transport import InvalidResponse, Transport, split_events
 from harness.cluster.certificates import Authority
 from harness.fakes import http_server
 

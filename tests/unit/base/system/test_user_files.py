@@ -12,6 +12,7 @@ from discovery.api.schema import codec
 from discovery.base.access import join_token
 from discovery.base.config import cluster_secret, loader, upstreams
 from discovery.base.credentials import client_tls, server_tls, tsig_keyfile
+from discovery.base.kubernetes import kubeconfig
 from discovery.base.system import user_files
 from discovery.cli.drill import plan
 from discovery.cli.setup import join_tokens
@@ -19,7 +20,6 @@ from discovery.client import profile
 from discovery.host.agent.files import loader as definitions
 from discovery.integrations.hooks.cni_protocol import decode_config
 from discovery.integrations.syncs.commands.common import login_source
-from discovery.integrations.syncs.kubernetes import kubeconfig
 from discovery.security import ca
 
 AUTHORITY = ca.new_authority("test", 1, time.time())

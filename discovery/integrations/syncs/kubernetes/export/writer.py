@@ -16,6 +16,7 @@ from http import HTTPStatus
 from typing import Final
 
 from discovery.base import model
+from discovery.base.kubernetes.transport import ApiConfig, ApiServerError
 from discovery.base.reserved_keys import sync_keys
 from discovery.base.retry.backoff import retry_delay_s
 from discovery.base.retry.server_list import RESTORED_REVISION
@@ -31,7 +32,6 @@ from discovery.integrations.syncs.kubernetes.export.copies import Objects, Servi
 from discovery.integrations.syncs.kubernetes.export.plan import FAMILY_REMEDY, ExportPlan, Ref, Target, Write, plan
 from discovery.integrations.syncs.kubernetes.objects import CUSTOM_RESOURCES, KINDS, Resource
 from discovery.integrations.syncs.kubernetes.reflector import Reflector
-from discovery.integrations.syncs.kubernetes.transport import ApiConfig, ApiServerError
 
 logger: Final = logging.getLogger(__name__)
 

@@ -15,6 +15,7 @@ import msgspec
 import pytest
 
 from discovery.base import command, model
+from discovery.base.kubernetes.transport import ApiServerError
 from discovery.client.protocol import Response
 from discovery.integrations.syncs.engine import observer
 from discovery.integrations.syncs.engine.model import (
@@ -32,7 +33,6 @@ from discovery.integrations.syncs.engine.work_queue import WorkQueue
 from discovery.integrations.syncs.kubernetes.convert import AnswerMode
 from discovery.integrations.syncs.kubernetes.objects import SERVICE_NAME_LABEL, EndpointSlice, ReflectorStatus, Service
 from discovery.integrations.syncs.kubernetes.source import RESOURCES, KubernetesSource, ObjectCache
-from discovery.integrations.syncs.kubernetes.transport import ApiServerError
 from discovery.integrations.syncs.reaper import SyncReaper
 from harness.api.virtual_time import TimedRegistry
 from harness.scale import scaled

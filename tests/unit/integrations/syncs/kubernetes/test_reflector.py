@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
+from discovery.base.kubernetes.credentials import StoredCredentials
+from discovery.base.kubernetes.transport import ApiConfig
 from discovery.integrations.syncs.kubernetes import reflector
-from discovery.integrations.syncs.kubernetes.credentials import StoredCredentials
 from discovery.integrations.syncs.kubernetes.reflector import RELIST_DELAY_S_MAX, RETRY_S_MAX, Backoff
-from discovery.integrations.syncs.kubernetes.transport import ApiConfig
 from harness.fakes.kubernetes import ApiServer, error
 from harness.fakes.kubernetes_mirror import running_mirror
 from harness.waiting import eventually
