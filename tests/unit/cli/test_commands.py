@@ -173,7 +173,6 @@ ANSWER = {"name": "a.", "type": "A", "ttl": 5, "data": "10.0.0.7"}
         ("instances web", {"instances": [INSTANCE]}),
         ("events --json", {"events": [EVENT]}),
         ("resolve a.", {"rcode": "NOERROR", "answers": [ANSWER], "stale": True}),
-        ("sync status", {"syncs": []}),
     ],
 )
 def test_command_warns_if_the_server_is_stale(cli, server, line: str, body: object) -> None:

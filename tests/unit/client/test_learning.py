@@ -4,12 +4,11 @@ import asyncio
 import contextlib
 import inspect
 import threading
-from types import SimpleNamespace
 
 import pytest
 
 from discovery.api.request import member_news
-from discovery.base.command import Put, PutToken
+from discovery.base.command import Put
 from discovery.base.config.schema import Config
 from discovery.base.credentials import tokens
 from discovery.base.retry import server_list
@@ -20,66 +19,17 @@ from discovery.cluster.feed.server import FeedHub
 from discovery.daemon.edge.feed_client import FeedClient
 from discovery.daemon.edge.replica import Replica
 from discovery.daemon.edge.state_file import MEMBERS_FILE, StateFile
-from discovery.integrations.syncs.cluster.remote import Remote
-from harness.api.registry import MemoryRegistry
+from harness.api.changing_nodes import changing_nodes
 from harness.api.server import serving
 from harness.waiting import until
 
 ASK = {server_list.HEADER: "none"}
 
 
-class Nodes:
-    """API servers that share one registry and require tokens. The member n1 stands for the newest one."""
-
-    def __init__(self):
-        self.registry = MemoryRegistry()
-        self.running = {}
-        self.token, self.reader = (
-            self._create_token(*rule) for rule in (("web", "register:default/web"), ("all", "read"))
-        )
-
-    def _create_token(self, name, rule):
-        text, token = tokens.generate(name, (rule,))
-        self.registry.apply(PutToken(token))
-        return text
-
-    async def start(self, *, is_member=True):
-        stack = contextlib.AsyncExitStack()
-        api = await stack.enter_async_context(serving(self.registry, "none"))
-        url = f"http://127.0.0.1:{api.port}"
-        self.running[url] = SimpleNamespace(api=api, stack=stack, is_member=is_member)
-        self._publish()
-        return url
-
-    async def stop(self, url):
-        node = self.running.pop(url)
-        self._publish()
-        await node.stack.aclose()
-
-    def _publish(self):
-        self.registry.set_member("n1")
-        self.registry._members = {"n1": self.registry._members["n1"]}
-        for number, url in enumerate([url for url, node in self.running.items() if node.is_member][::-1], 1):
-            self.registry.set_member(f"n{number}", http=url)
-
-    async def replace_all(self, servers):
-        """Replace each node once the client has learned its successor by itself."""
-        for old in list(self.running):
-            new = await self.start()
-            await until(lambda new=new: new in servers.urls)
-            await self.stop(old)
-        await until(lambda: set(servers.urls) == set(self.running))
-
-
 @pytest.fixture
 async def nodes(monkeypatch):
-    monkeypatch.setattr(member_news, "REFRESH_S", 0.02)
-    nodes = Nodes()
-    nodes.first = await nodes.start()
-    await nodes.start()
-    yield nodes
-    for url in list(nodes.running):
-        await nodes.stop(url)
+    async with changing_nodes(monkeypatch) as nodes:
+        yield nodes
 
 
 async def call(function, *arguments, **options):
@@ -129,20 +79,6 @@ async def test_watch_command_misses_no_change(nodes):
     await nodes.replace_all(servers)
     nodes.registry.apply(Put("last", b""))
     await until(lambda: keys == ["first", "last"])
-
-
-async def test_source_of_a_sync(nodes):
-    async def probe():
-        while True:
-            with contextlib.suppress(Exception):
-                await asyncio.to_thread(remote.select, "default", remote.urls)
-            await asyncio.sleep(0.05)
-
-    remote = Remote([nodes.first], nodes.reader)
-    probing = asyncio.create_task(probe())
-    await nodes.replace_all(remote.servers)
-    probing.cancel()
-    assert (await asyncio.to_thread(remote.select, "default", remote.urls)).url in nodes.running
 
 
 @contextlib.asynccontextmanager

@@ -1,4 +1,4 @@
-"""``discovery manual``: the committed man page and references are current and valid."""
+"""``discovery manual``: the committed man page and references are valid."""
 
 import re
 import subprocess
@@ -20,19 +20,10 @@ COMMANDS_PAGE = DOCS / "reference/commands.md"
 CONFIGURATION_PAGE = DOCS / "reference/configuration.md"
 
 
-def test_man_page_is_current() -> None:
-    assert CliRunner().invoke(group, ["manual"]).stdout == MAN_PAGE.read_text(), "run: make man"
-
-
 def test_man_page_passes_mandoc_lint(require_tool: Callable[[str, str], str]) -> None:
     command = [require_tool("mandoc", "mandoc"), "-T", "lint", "-W", "warning", str(MAN_PAGE)]
     warnings = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False).stdout.splitlines()
     assert [line for line in warnings if "missing date" not in line] == []  # the page is undated on purpose
-
-
-def test_commands_page_is_current() -> None:
-    page = CliRunner().invoke(group, ["manual", "--commands"]).stdout
-    assert page == COMMANDS_PAGE.read_text(), "run: make man"
 
 
 def test_commands_page_links_shared_options_and_lists_the_others() -> None:

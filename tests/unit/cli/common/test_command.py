@@ -182,7 +182,6 @@ def test_typo_suggests_the_command(cli, line: str, meant: str) -> None:
         ("kv show a", "kv get a"),
         ("token delete a", "tokens revoke a"),
         ("members delete n4", "members remove n4"),
-        ("sync list", "sync status"),
     ],
 )
 def test_alias_sends_the_request_of_its_command(cli, server, alias: str, command: str) -> None:

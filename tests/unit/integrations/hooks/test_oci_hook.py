@@ -175,7 +175,7 @@ def test_hook_times_out_when_stdin_blocks() -> None:
 
 def test_hook_imports_no_heavy_modules(records: RecordDirectory) -> None:
     """The container waits for the hook, so it must not import what only the attendant needs."""
-    code = f"import sys; from discovery.cli import oci_hook; sys.argv = ['x', 'oci-hook', '--dir', {records.path!r}]\n"
+    code = f"import sys; sys.argv = ['x', 'oci-hook', '--dir', {records.path!r}]\n"
     code += "from discovery.cli import main\ntry: main()\nexcept SystemExit: print(*sys.modules)"
     command = [sys.executable, "-P", "-c", code]
     process = subprocess.run(command, input=json.dumps(STATE), capture_output=True, text=True, timeout=60, check=True)
@@ -191,6 +191,7 @@ def test_hook_imports_no_heavy_modules(records: RecordDirectory) -> None:
         "subprocess",
         "discovery.base.model",
     }
+    assert {name.split(".")[2] for name in loaded if name.startswith("discovery.integrations.")} == {"hooks"}
 
 
 def test_help_is_printed(capsys: pytest.CaptureFixture[str]) -> None:
