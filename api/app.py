@@ -32,7 +32,7 @@ from discovery.api.request.quorum import QuorumMonitor
 from discovery.api.request.router import Endpoint, Route, Router
 from discovery.api.responses import Responses
 from discovery.api.routes import ALL_ROUTES
-from discovery.api.schema.views import ConsulView
+from discovery.api.schema.responses.instances import ConsulView
 from discovery.api.watch.manager import WatchManager
 from discovery.base import limits
 from discovery.base.access import acl

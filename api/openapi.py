@@ -11,7 +11,7 @@ from discovery.api.http import problem
 from discovery.api.request.context import BYTES, JSON
 from discovery.api.request.router import QUERY_BY_KIND, Endpoint, Route
 from discovery.api.schema.parameters import PATH, QUERY
-from discovery.api.schema.responses import ProblemView
+from discovery.api.schema.responses.problems import ProblemView
 
 Document = dict[str, Any]
 _SCHEME: Final = "bearer"

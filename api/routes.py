@@ -34,9 +34,20 @@ from discovery.api.request.context import BYTES, JSON
 from discovery.api.request.facts import Fact
 from discovery.api.request.pagination import PAGE_QUERY
 from discovery.api.request.router import Endpoint, Route, for_operators
-from discovery.api.schema import requests, responses, views
+from discovery.api.schema import requests
 from discovery.api.schema.responses.check_results import CheckResults
+from discovery.api.schema.responses.cluster import Cluster, Quotas
+from discovery.api.schema.responses.events import Events
+from discovery.api.schema.responses.instances import Instances, InstanceView
+from discovery.api.schema.responses.keys import Deleted, Keys, Revision, Transacted
+from discovery.api.schema.responses.leases import Granted, Heartbeat, Heartbeats, LeaseState, LeaseView, Remaining
 from discovery.api.schema.responses.outages import Outages
+from discovery.api.schema.responses.registrations import Registrations
+from discovery.api.schema.responses.resolve import Resolved
+from discovery.api.schema.responses.selection import Selection
+from discovery.api.schema.responses.services import Namespaces, Services, ServiceSites, ServiceView
+from discovery.api.schema.responses.snapshot import Restored
+from discovery.api.schema.responses.targets import Targets
 from discovery.base import limits
 
 _LEASE_QUERY: Final = frozenset({"lease"})
@@ -53,7 +64,7 @@ _API_ROUTES: Final = (
             PAGE_QUERY,
             topic=topics.namespaces,
             etag=True,
-            responses={200: responses.Namespaces},
+            responses={200: Namespaces},
             permission="read",
             scope="each",
             facts=[Fact.SHOWS_INSTANCES],
@@ -67,7 +78,7 @@ _API_ROUTES: Final = (
             PAGE_QUERY,
             topic=topics.services,
             etag=True,
-            responses={200: responses.Services},
+            responses={200: Services},
             permission="read",
             scope="each",
             facts=[Fact.SHOWS_INSTANCES],
@@ -80,7 +91,7 @@ _API_ROUTES: Final = (
             services.get,
             topic=topics.service_with_address,
             etag=True,
-            responses={200: views.ServiceView},
+            responses={200: ServiceView},
             permission="read",
             facts=[Fact.SHOWS_INSTANCES],
         ),
@@ -88,7 +99,7 @@ _API_ROUTES: Final = (
             services.put,
             _IF_REVISION | {"force"},
             body=requests.SERVICE,
-            responses={200: views.ServiceView, 201: views.ServiceView},
+            responses={200: ServiceView, 201: ServiceView},
             permission="operate",
             facts=[Fact.HONORS_IDEMPOTENCY_KEY],
         ),
@@ -130,7 +141,7 @@ _API_ROUTES: Final = (
             topic=topics.instances,
             etag=True,
             is_cheap=instances.has_short_cached_list,
-            responses={200: responses.Instances},
+            responses={200: Instances},
             permission="read",
             facts=[Fact.SHOWS_INSTANCES],
         ),
@@ -144,7 +155,7 @@ _API_ROUTES: Final = (
             topic=selection.topic,
             etag=True,
             per_agent=True,
-            responses={200: responses.Selection},
+            responses={200: Selection},
             permission="read",
             facts=[Fact.SHOWS_INSTANCES],
         ),
@@ -155,7 +166,7 @@ _API_ROUTES: Final = (
         GET=Endpoint(
             service_sites.get,
             topic=service_sites.topic,
-            responses={200: service_sites.ServiceSites},
+            responses={200: ServiceSites},
             permission="read",
             facts=[Fact.SHOWS_INSTANCES],
         ),
@@ -180,7 +191,7 @@ _API_ROUTES: Final = (
             topic=topics.instance,
             urgent=True,
             etag=True,
-            responses={200: views.InstanceView},
+            responses={200: InstanceView},
             permission="read",
             facts=[Fact.SHOWS_INSTANCES],
         ),
@@ -188,7 +199,7 @@ _API_ROUTES: Final = (
             instances.put,
             _LEASE_QUERY | _IF_REVISION,
             body=requests.INSTANCE,
-            responses={200: views.InstanceView, 201: views.InstanceView},
+            responses={200: InstanceView, 201: InstanceView},
             permission="register",
             scope="instance",
             facts=[Fact.REGISTERS_INSTANCE, Fact.HONORS_IDEMPOTENCY_KEY],
@@ -208,7 +219,7 @@ _API_ROUTES: Final = (
         PUT=Endpoint(
             instances.heartbeat,
             _LEASE_QUERY,
-            responses={200: responses.Heartbeat},
+            responses={200: Heartbeat},
             permission="register",
             scope="holder",
             facts=[Fact.RENEWS_INSTANCE, Fact.CHANGES_NO_STATE],
@@ -221,7 +232,7 @@ _API_ROUTES: Final = (
             instance_status.put,
             _LEASE_QUERY | _IF_REVISION | {"keep_drain"},
             body=requests.SET_STATUS,
-            responses={200: views.InstanceView},
+            responses={200: InstanceView},
             permission="register",
             scope="holder",
             facts=[Fact.SETS_STATUS, Fact.HONORS_IDEMPOTENCY_KEY],
@@ -234,7 +245,7 @@ _API_ROUTES: Final = (
             instance_status.put_weight,
             _IF_REVISION,
             body=requests.SET_WEIGHT,
-            responses={200: views.InstanceView},
+            responses={200: InstanceView},
             permission="register",
         ),
     ),
@@ -244,14 +255,14 @@ _API_ROUTES: Final = (
         PUT=Endpoint(
             holds.put,
             _IF_REVISION,
-            responses={200: views.InstanceView},
+            responses={200: InstanceView},
             permission="register",
             facts=[Fact.HONORS_IDEMPOTENCY_KEY],
         ),
         DELETE=Endpoint(
             holds.delete,
             _IF_REVISION | {"status"},
-            responses={200: views.InstanceView, 204: None},
+            responses={200: InstanceView, 204: None},
             permission="register",
             facts=[Fact.HONORS_IDEMPOTENCY_KEY],
         ),
@@ -263,7 +274,7 @@ _API_ROUTES: Final = (
             registrations.register,
             body_max=limits.HTTP_BATCH_BYTES_MAX,
             body=registrations.BODY,
-            responses={200: responses.Registrations},
+            responses={200: Registrations},
             permission="register",
             scope="each",
             facts=[Fact.REGISTERS_INSTANCES, Fact.HONORS_IDEMPOTENCY_KEY],
@@ -276,7 +287,7 @@ _API_ROUTES: Final = (
             instances.heartbeats,
             body_max=limits.HTTP_BATCH_BYTES_MAX,
             body=instances.BATCH,
-            responses={200: responses.Heartbeats},
+            responses={200: Heartbeats},
             permission="register",
             scope="each",
             facts=[Fact.RENEWS_INSTANCES, Fact.CHANGES_NO_STATE],
@@ -303,7 +314,7 @@ _API_ROUTES: Final = (
             leases.list_remaining,
             leases.REMAINING_QUERY,
             topic=topics.anything,
-            responses={200: responses.Remaining},
+            responses={200: Remaining},
             permission="read",
             scope="each",
         ),
@@ -314,7 +325,7 @@ _API_ROUTES: Final = (
         POST=Endpoint(
             leases.grant,
             body=leases.GRANT,
-            responses={201: responses.Granted},
+            responses={201: Granted},
             permission="register",
             scope="each",
             facts=[Fact.HONORS_IDEMPOTENCY_KEY],
@@ -326,14 +337,14 @@ _API_ROUTES: Final = (
         GET=Endpoint(
             leases.get,
             topic=topics.lease,
-            responses={200: responses.LeaseState},
+            responses={200: LeaseState},
             permission="read",
             scope="each",
             facts=[Fact.NEEDS_NODE],
         ),
         PUT=Endpoint(
             leases.renew,
-            responses={200: views.LeaseView},
+            responses={200: LeaseView},
             permission="register",
             scope="each",
             facts=[Fact.RENEWS_LEASE, Fact.CHANGES_NO_STATE, Fact.HONORS_IDEMPOTENCY_KEY],
@@ -354,7 +365,7 @@ _API_ROUTES: Final = (
             kv.GET_QUERY,
             topic=topics.key,
             etag=True,
-            responses={200: {BYTES: bytes, JSON: responses.Keys}},
+            responses={200: {BYTES: bytes, JSON: Keys}},
             permission="read",
             facts=[Fact.SHOWS_KEYS],
         ),
@@ -362,14 +373,14 @@ _API_ROUTES: Final = (
             kv.put,
             kv.PUT_QUERY,
             kv.BODY_BYTES_MAX,
-            responses={200: responses.Revision},
+            responses={200: Revision},
             permission="register",
             facts=[Fact.HONORS_IDEMPOTENCY_KEY],
         ),
         DELETE=Endpoint(
             kv.delete,
             kv.DELETE_QUERY,
-            responses={200: responses.Deleted},
+            responses={200: Deleted},
             permission="register",
             facts=[Fact.HONORS_IDEMPOTENCY_KEY],
         ),
@@ -381,7 +392,7 @@ _API_ROUTES: Final = (
             kv.transact,
             body_max=limits.HTTP_BATCH_BYTES_MAX,
             body=kv.TXN,
-            responses={200: responses.Transacted},
+            responses={200: Transacted},
             permission="register",
             scope="each",
             facts=[Fact.HONORS_IDEMPOTENCY_KEY],
@@ -407,7 +418,7 @@ _API_ROUTES: Final = (
             operator.events,
             operator.EVENTS_QUERY,
             topic=topics.events,
-            responses={200: responses.Events},
+            responses={200: Events},
             permission="read",
             scope="each",
         ),
@@ -419,7 +430,7 @@ _API_ROUTES: Final = (
             operator.cluster,
             topic=topics.anything,
             urgent=True,
-            responses={200: responses.Cluster},
+            responses={200: Cluster},
             permission="read",
             scope="each",
             facts=[Fact.NEEDS_NO_STATE],
@@ -430,7 +441,7 @@ _API_ROUTES: Final = (
         "/api/v1/quotas",
         GET=Endpoint(
             operator.quotas,
-            responses={200: responses.Quotas},
+            responses={200: Quotas},
             permission="read",
             scope="each",
             facts=[Fact.NEEDS_NODE],
@@ -442,7 +453,7 @@ _API_ROUTES: Final = (
         POST=for_operators(
             members.add,
             body=members.ADD,
-            responses={200: responses.Cluster},
+            responses={200: Cluster},
             facts=[Fact.NEEDS_NO_STATE],
         ),
     ),
@@ -452,7 +463,7 @@ _API_ROUTES: Final = (
         PUT=for_operators(
             members.update,
             body=members.UPDATE,
-            responses={200: responses.Cluster},
+            responses={200: Cluster},
             facts=[Fact.NEEDS_NO_STATE],
         ),
         DELETE=for_operators(
@@ -467,7 +478,7 @@ _API_ROUTES: Final = (
         POST=for_operators(
             members.transfer_leadership,
             body=members.TRANSFER,
-            responses={200: responses.Cluster},
+            responses={200: Cluster},
             facts=[Fact.NEEDS_NO_STATE],
         ),
     ),
@@ -485,7 +496,7 @@ _API_ROUTES: Final = (
             snapshot.put,
             frozenset({"force", "from_cluster", "undo"}),
             streams_body=True,
-            responses={200: responses.Restored},
+            responses={200: Restored},
             facts=[Fact.TRANSFERS_BACKUP],
         ),
     ),
@@ -497,7 +508,7 @@ _API_ROUTES: Final = (
             operator.RESOLVE_QUERY,
             topic=topics.catalog,
             per_client=True,
-            responses={200: responses.Resolved},
+            responses={200: Resolved},
             permission="read",
             scope="each",
             facts=[Fact.SHOWS_INSTANCES],
@@ -511,7 +522,7 @@ _API_ROUTES: Final = (
             prometheus_targets.QUERY,
             topic=prometheus_targets.topic,
             per_agent=True,
-            responses={200: {JSON: list[responses.Targets]}},
+            responses={200: {JSON: list[Targets]}},
             permission="read",
             scope="each",
             facts=[Fact.SHOWS_INSTANCES],

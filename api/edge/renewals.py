@@ -17,6 +17,7 @@ from discovery.api.request.context import Call
 from discovery.api.request.facts import Fact
 from discovery.api.request.router import Endpoint, Route
 from discovery.api.schema import views
+from discovery.api.schema.responses.leases import LeaseView
 from discovery.api.schema.types import LEASE_ID, Body, Field, list_of
 from discovery.base.errors import ClientError, RegistryError
 
@@ -33,7 +34,7 @@ BODY: Final = Body({"leases": Field(list_of(LEASE_ID, BATCH_ITEMS_MAX), "The IDs
 class Renewals(msgspec.Struct):
     """The leases that were renewed."""
 
-    leases: list[views.LeaseView]
+    leases: list[LeaseView]
 
 
 async def renew(call: Call) -> web.StreamResponse:
@@ -42,11 +43,11 @@ async def renew(call: Call) -> web.StreamResponse:
     for result in results:
         if isinstance(result, RegistryError) and not isinstance(result, ClientError):
             raise result
-    body = Renewals([result for result in results if isinstance(result, views.LeaseView)])
+    body = Renewals([result for result in results if isinstance(result, LeaseView)])
     return call.heartbeat_response(body)
 
 
-async def _renew(call: Call, id: int) -> views.LeaseView | RegistryError:
+async def _renew(call: Call, id: int) -> LeaseView | RegistryError:
     try:
         await call.require_lease(id)
         lease = await call.registry.renew_lease(id)

@@ -21,7 +21,9 @@ from discovery.api.request.pagination import PAGE_QUERY, SLICE, in_slices, names
 from discovery.api.request.token_access import EdgeAccess
 from discovery.api.schema import checks, codec, requests, resubmission, views
 from discovery.api.schema.requests import Registration
-from discovery.api.schema.responses import Heartbeats
+from discovery.api.schema.responses.instances import InstanceView
+from discovery.api.schema.responses.leases import Heartbeat, Heartbeats
+from discovery.api.schema.responses.services import SettingsView
 from discovery.api.schema.types import Body, Field, Kind, list_of
 from discovery.base import limits
 from discovery.base.access import acl
@@ -167,7 +169,7 @@ def _authorize_mirror(call: Call, namespace: str, sync: str) -> None:
         call.require("register", AccessTarget(key=f"{sync_keys.ALL}{sync}/", prefix=True))
 
 
-def registered_view(call: Call, result: Written, remaining_ms: int | None) -> views.InstanceView:
+def registered_view(call: Call, result: Written, remaining_ms: int | None) -> InstanceView:
     """Return the instance after its registration, with notes about what has less effect than requested."""
     assert result.instance is not None
     view = views.instance(result.instance, result.lease, remaining_ms, call.app.zone)
@@ -278,7 +280,7 @@ async def heartbeat(call: Call) -> web.StreamResponse:
         _, _, instance_id = names
         raise HolderConflict(f"instance {instance_id} now has another lease; register under another ID, or stop")
     ttl = codec.seconds(result.ttls[0])
-    return call.heartbeat_response({"ttl": ttl, "remaining": ttl})
+    return call.heartbeat_response(Heartbeat(ttl, ttl))
 
 
 async def heartbeats(call: Call) -> web.StreamResponse:
@@ -293,7 +295,7 @@ async def heartbeats(call: Call) -> web.StreamResponse:
             call.require("register", resource)
 
     result = await call.registry.heartbeat(items, records)
-    body: Heartbeats = {"renewed": result.renewed, "missing": result.missing, "conflict": result.conflict}
+    body = Heartbeats(result.renewed, result.missing, result.conflict)
     return call.heartbeat_response(body)
 
 
@@ -410,7 +412,7 @@ def _avoids_silent_peers(call: Call) -> bool:
     return viewpoint is not None and bool(viewpoint.silent_peers)
 
 
-def _selection_settings(call: Call, namespace: str, name: str) -> views.SettingsView | None:
+def _selection_settings(call: Call, namespace: str, name: str) -> SettingsView | None:
     """Return the settings of a service if a client needs them to choose among its instances."""
     record = call.store.service(namespace, name)
     service = Service(namespace, name) if record is None else record.spec
@@ -478,7 +480,7 @@ async def _page_response(
     next_after: str | None,
     index: int,
     revision: int,
-    settings: views.SettingsView | None = None,
+    settings: SettingsView | None = None,
 ) -> web.StreamResponse:
     items = await instance_views(call, records)
     if call.flag("consul"):
@@ -494,7 +496,7 @@ async def _page_response(
     return call.bytes_response(body, index, revision, JSON, headers | call.viewpoint_headers())
 
 
-async def instance_views(call: Call, records: Sequence[InstanceRecord]) -> list[views.InstanceView]:
+async def instance_views(call: Call, records: Sequence[InstanceRecord]) -> list[InstanceView]:
     """Return instances with their remaining lease times, which come from the leader and are ``null`` if unknown.
 
     A long list is built over several loop iterations. The records are immutable, so it still reflects one revision.
@@ -504,7 +506,7 @@ async def instance_views(call: Call, records: Sequence[InstanceRecord]) -> list[
     leases: dict[int, Lease | None] = {id: store.brief_lease(id) for id in lease_ids if id}
     remaining = await call.registry.remaining(tuple(leases), recent=not call.strong) if leases else {}
     zone = call.app.zone
-    items: list[views.InstanceView] = []
+    items: list[InstanceView] = []
     for start in range(0, len(records), SLICE):
         if len(records) > 1:  # a read of one instance must not wait for the read budget
             await read_budget.checkpoint()

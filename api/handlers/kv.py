@@ -5,11 +5,12 @@ from itertools import islice
 from typing import Any, Final, cast
 
 from aiohttp import web
+from msgspec import UNSET
 
 from discovery.api.request.context import BYTES, Call
 from discovery.api.request.pagination import folder_of, in_slices, one_key_per_folder, page_of, take_page
 from discovery.api.schema import codec, views
-from discovery.api.schema.responses import Deleted, Transacted
+from discovery.api.schema.responses.keys import Deleted, Keys, Revision, Transacted
 from discovery.api.schema.types import (
     ANYTHING,
     BASE64,
@@ -84,7 +85,7 @@ async def put(call: Call) -> web.StreamResponse:
         await call.require_lease(lease)
     _check_record("value", key, _check_size("the value", key, call.body))
     result = await call.write(Put(key, call.body, lease, call.number("if_revision")))
-    return await call.write_response(result, 200, {"revision": result.revision})
+    return await call.write_response(result, 200, Revision(result.revision))
 
 
 async def delete(call: Call) -> web.StreamResponse:
@@ -101,9 +102,9 @@ async def delete(call: Call) -> web.StreamResponse:
     if prefix:
         _require_all("key", key, call.flag("all"))
     result = await call.write(Delete(key, prefix, call.number("if_revision"), limit or 0))
-    body: Deleted = {"deleted": result.deleted, "revision": result.revision}
+    body = Deleted(deleted=result.deleted, revision=result.revision)
     if limit is not None:
-        body["more"] = call.store.has_deletable_key(key)
+        body.more = call.store.has_deletable_key(key)
     return await call.write_response(result, 200, body)
 
 
@@ -148,9 +149,9 @@ async def _list(call: Call) -> web.StreamResponse:
 
     items, next_after = await take_page(candidates, page.limit, lambda item: folder(item) or item[0], size)
     key_views = [views.key(*item, value_bytes) async for item in in_slices(items) if not folder(item)]
-    body = dict(views.page("items", key_views, next_after, revision))
+    body = Keys(key_views, revision, next_after or UNSET)
     if has_folders:
-        body["folders"] = list(filter(None, map(folder, items)))
+        body.folders = list(filter(None, map(folder, items)))
     return call.read_response(body, index, revision)
 
 
@@ -203,11 +204,11 @@ async def transact(call: Call) -> web.StreamResponse:
     _check_writes("then", txn.then)
     _check_writes("else", txn.orelse)
     result = await call.transact(txn)
-    body: Transacted = {
-        "succeeded": result.succeeded,
-        "results": [views.operation(op, result.revision) for op in result.results],
-        "revision": result.revision,
-    }
+    body = Transacted(
+        succeeded=result.succeeded,
+        results=[views.operation(op, result.revision) for op in result.results],
+        revision=result.revision,
+    )
     return await call.write_response(result, 200, body)
 
 

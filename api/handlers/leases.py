@@ -7,7 +7,7 @@ from aiohttp import web
 
 from discovery.api.request.context import Call
 from discovery.api.schema import codec, requests, views
-from discovery.api.schema.responses import Granted, LeaseState, Remaining
+from discovery.api.schema.responses.leases import Granted, InstanceLease, LeaseState, Remaining
 from discovery.api.schema.types import LEASE_TTL, Body, Field
 from discovery.base import limits
 from discovery.base.access.acl import AccessTarget
@@ -28,7 +28,7 @@ async def grant(call: Call) -> web.StreamResponse:
     """Grant a lease."""
     result = await call.write(Grant(new_lease_id(), GRANT.read(call.body)["ttl"]))
     assert result.lease is not None
-    body: Granted = {"id": lease_text(result.lease.id), "ttl": codec.seconds(result.lease.ttl_ms)}
+    body = Granted(id=lease_text(result.lease.id), ttl=codec.seconds(result.lease.ttl_ms))
     return await call.write_response(result, 201, body)
 
 
@@ -51,13 +51,13 @@ async def get(call: Call) -> web.StreamResponse:
     if lease is None:
         return call.not_found(NotFound(f"no lease {lease_text(id)}"), revision)
     remaining = codec.seconds((await call.registry.remaining([id])).get(id))
-    body: LeaseState = {
-        "id": lease_text(id),
-        "ttl": codec.seconds(lease.ttl_ms),
-        "remaining": remaining,
-        "instances": [instance for instance in lease.instances if call.can_read(instance[0], instance[1])],
-        "keys": [key for key in lease.keys if call.access.allows("read", AccessTarget(key=key))],
-    }
+    body = LeaseState(
+        id=lease_text(id),
+        ttl=codec.seconds(lease.ttl_ms),
+        remaining=remaining,
+        instances=[instance for instance in lease.instances if call.can_read(instance[0], instance[1])],
+        keys=[key for key in lease.keys if call.access.allows("read", AccessTarget(key=key))],
+    )
     return call.read_response(body, revision, revision)
 
 
@@ -67,18 +67,18 @@ async def list_remaining(call: Call) -> web.StreamResponse:
     store, records = call.store, list(_requested_instances(call, namespace))
     leases = {record.lease: store.brief_lease(record.lease) for record in records if record.lease}
     remaining = await call.registry.remaining(tuple(leases)) if leases else {}
-    body: Remaining = {
-        "leases": [
-            {
-                "service": record.spec.service,
-                "id": record.spec.id,
-                "ttl": codec.seconds(lease.ttl_ms if (lease := leases.get(record.lease)) else None),
-                "remaining": codec.seconds(remaining.get(record.lease)),
-            }
+    body = Remaining(
+        leases=[
+            InstanceLease(
+                service=record.spec.service,
+                id=record.spec.id,
+                ttl=codec.seconds(lease.ttl_ms if (lease := leases.get(record.lease)) else None),
+                remaining=codec.seconds(remaining.get(record.lease)),
+            )
             for record in records
         ],
-        "revision": store.revision,
-    }
+        revision=store.revision,
+    )
     return call.read_response(body, store.revision, store.revision)
 
 

@@ -5,9 +5,10 @@ import itertools
 import re
 import time
 from collections.abc import Sequence
-from operator import itemgetter
+from operator import attrgetter
 from typing import Final
 
+import msgspec
 from aiohttp import web
 from msgspec.structs import replace
 
@@ -19,7 +20,20 @@ from discovery.api.request.facts import Fact
 from discovery.api.request.pagination import SLICE
 from discovery.api.request.router import Endpoint, Route
 from discovery.api.schema import codec, views
-from discovery.api.schema.responses import Cluster, Health, Member, Quota, Role, SuspectInstance, Suspects
+from discovery.api.schema.responses.cluster import (
+    Cluster,
+    DnsWorker,
+    Health,
+    Member,
+    Process,
+    Quota,
+    Quotas,
+    Role,
+    SuspectInstance,
+    Suspects,
+)
+from discovery.api.schema.responses.events import Events, EventView
+from discovery.api.schema.responses.resolve import Resolved
 from discovery.base import limits
 from discovery.base.access.acl import EVERYTHING, AccessTarget
 from discovery.base.conditions import Condition
@@ -60,8 +74,8 @@ async def events(call: Call) -> web.StreamResponse:
     marks = [event for event in marks if namespace in (None, event.namespace) and service in (None, event.service)]
     items = await _last_events(call, _selected(call, lifecycle), limit)
     items += await _last_events(call, _selected(call, marks), limit)
-    items.sort(key=itemgetter("revision"))
-    return call.read_response({"events": items}, index, revision)
+    items.sort(key=attrgetter("revision"))
+    return call.read_response(Events(items), index, revision)
 
 
 def _selected(call: Call, candidates: list[Event]) -> list[Event]:
@@ -77,9 +91,9 @@ def _selected(call: Call, candidates: list[Event]) -> list[Event]:
     return candidates
 
 
-async def _last_events(call: Call, candidates: Sequence[Event], limit: int) -> list[views.EventView]:
+async def _last_events(call: Call, candidates: Sequence[Event], limit: int) -> list[EventView]:
     """Return the last ``limit`` events that the client may read, pausing between slices."""
-    items: list[views.EventView] = []
+    items: list[EventView] = []
     for number, event in enumerate(reversed(candidates), 1):
         if call.can_read(event.namespace, event.service):
             items.append(views.event(event))
@@ -93,28 +107,23 @@ async def _last_events(call: Call, candidates: Sequence[Event], limit: int) -> l
 async def cluster(call: Call) -> web.StreamResponse:
     """Get the cluster status as this node sees it."""
     status, store = call.registry.status(), call.store
-    body: Cluster = {
-        "node": call.registry.node_id,
-        "token": call.access.name or None,
-        "datacenter": call.app.agent.datacenter,
-        "leader": status.leader,
-        "term": status.term,
-        "revision": store.revision,
-        "history": store.history,
-        "level": status.level,
-        "braked": len(store.braked_leases()),
-        "suspects": _suspects(call),
-        "processes": [
-            {"name": name, "starts": starts, "held": held} for name, starts, held in call.registry.hub.children
-        ],
-        "dns_workers": [
-            {"worker": worker, "revision": revision, "in_step": in_step}
-            for worker, revision, in_step in call.registry.hub.workers()
-        ],
-        "members": [_member(member) for member in status.members],
-        "conditions": readable_conditions(call, conditions_of(call.registry)),
-        "systemd": call.app.is_unit,
-    }
+    body = Cluster(
+        node=call.registry.node_id,
+        token=call.access.name or None,
+        datacenter=call.app.agent.datacenter,
+        leader=status.leader,
+        term=status.term,
+        revision=store.revision,
+        history=store.history,
+        level=status.level,
+        braked=len(store.braked_leases()),
+        suspects=_suspects(call),
+        processes=[Process(name, starts, held) for name, starts, held in call.registry.hub.children],
+        dns_workers=[DnsWorker(worker, revision, in_step) for worker, revision, in_step in call.registry.hub.workers()],
+        members=[_member(member) for member in status.members],
+        conditions=readable_conditions(call, conditions_of(call.registry)),
+        systemd=call.app.is_unit,
+    )
     return call.read_response(body, store.revision, store.revision)
 
 
@@ -127,8 +136,8 @@ def _suspects(call: Call) -> Suspects:
         if record is None or health.hold_of(record.spec.status):  # it gets no traffic anyway, and may be meant to stop
             count -= 1
         elif record.spec.suspect and len(listed) < SUSPECTS_LISTED_MAX and call.can_read(namespace, service):
-            listed.append({"namespace": namespace, "service": service, "id": id, "suspect": record.spec.suspect})
-    return {"count": count, "instances": listed}
+            listed.append(SuspectInstance(namespace, service, id, record.spec.suspect))
+    return Suspects(count, listed)
 
 
 def readable_conditions(call: Call, conditions: Sequence[Condition]) -> list[Condition]:
@@ -140,38 +149,38 @@ def readable_conditions(call: Call, conditions: Sequence[Condition]) -> list[Con
 
 
 def _member(member: MemberStatus) -> Member:
-    return {
-        "id": member.id,
-        "raft": member.raft,
-        "raft_mismatch": member.raft_mismatch or None,
-        "http": member.http,
-        "external_url": member.external_url or None,
-        "role": _ROLES.get(member.role, "follower"),  # a candidate is reported as a follower
-        "alive": member.alive,
-        "empty": member.empty,
-        "last_contact_ms": member.last_contact_ms,
-        "applied": member.applied,
-        "problem": member.problem or None,
-        "level": member.level,
-        "version": member.version,
-    }
+    return Member(
+        id=member.id,
+        raft=member.raft,
+        raft_mismatch=member.raft_mismatch or None,
+        http=member.http,
+        external_url=member.external_url or None,
+        role=_ROLES.get(member.role, "follower"),  # a candidate is reported as a follower
+        alive=member.alive,
+        empty=member.empty,
+        last_contact_ms=member.last_contact_ms,
+        applied=member.applied,
+        problem=member.problem or None,
+        level=member.level,
+        version=member.version,
+    )
 
 
 async def quotas(call: Call) -> web.Response:
     """Get the usage and limit of each resource."""
     is_operator = call.access.allows("operate")
-    rows: list[Quota] = [
-        {
-            "resource": usage.resource,
-            "used": usage.used,
-            "limit": usage.limit,
-            "token": usage.token if usage.token and is_operator else None,
-            "token_used": usage.token_used,
-            "token_limit": usage.token_limit,
-        }
+    rows = [
+        Quota(
+            resource=usage.resource,
+            used=usage.used,
+            limit=usage.limit,
+            token=usage.token if usage.token and is_operator else None,
+            token_used=usage.token_used,
+            token_limit=usage.token_limit,
+        )
         for usage in call.store.usage(time.time_ns() // 1_000_000, call.registry.status().level)
     ]
-    return call.json_response({"quotas": rows})
+    return call.json_response(Quotas(rows))
 
 
 async def healthz(call: Call) -> web.Response:
@@ -247,9 +256,10 @@ async def resolve(call: Call) -> web.StreamResponse:
     store = call.store
     revision, index = store.revision, store.index_of_catalog()
     result = call.app.resolver.query(name, kind.upper(), _client(call), store if call.edition else None)
-    for owner in {record["name"] for record in result["answers"]}:  # a CNAME can lead to other services
+    body = msgspec.convert(result, Resolved)  # the DNS server does not import the API's types
+    for owner in {record.name for record in body.answers}:  # a CNAME can lead to other services
         call.require("read", _resource_of(call, owner, kind))
-    return call.read_response(result, index, revision)
+    return call.read_response(body, index, revision)
 
 
 HEALTH: Final = (

@@ -30,6 +30,9 @@ from discovery.api.request.listing_cache import SharedListing, keep
 from discovery.api.request.pagination import PAGE_QUERY, SCAN_STEP, in_slices, page_of, take_page
 from discovery.api.request.search import FailedSuspect, Row, Search, row_of, state_of
 from discovery.api.schema import codec, views
+from discovery.api.schema.responses.events import EventView
+from discovery.api.schema.responses.instances import InstanceView
+from discovery.api.schema.responses.services import SettingsView
 from discovery.base import limits
 from discovery.base.model import OWN_SERVICE, Event, InstanceRecord
 from discovery.base.naming import sites
@@ -66,7 +69,7 @@ class ServiceSummary(msgspec.Struct, omit_defaults=True):
     index: int
     consul_name: str = ""
     address: str = ""
-    settings: views.SettingsView | None = None
+    settings: SettingsView | None = None
 
 
 class Examples(msgspec.Struct):
@@ -88,14 +91,14 @@ class ServiceDetails(msgspec.Struct):
 class AllInstances(msgspec.Struct, kw_only=True):
     """A page of instances. The members for counts and failures need ``?overview=``."""
 
-    settings: views.SettingsView | msgspec.UnsetType = msgspec.UNSET
-    instances: list[views.InstanceView]
+    settings: SettingsView | msgspec.UnsetType = msgspec.UNSET
+    instances: list[InstanceView]
     revision: int
     totals: Counts | msgspec.UnsetType = msgspec.UNSET
     services: list[ServiceSummary] | msgspec.UnsetType = msgspec.UNSET
     details: ServiceDetails | msgspec.UnsetType = msgspec.UNSET
     next: str | msgspec.UnsetType = msgspec.UNSET
-    failures: list[views.EventView] | msgspec.UnsetType = msgspec.UNSET
+    failures: list[EventView] | msgspec.UnsetType = msgspec.UNSET
     hosts: dict[str, int] | msgspec.UnsetType = msgspec.UNSET
     critical_hosts: dict[str, int] | msgspec.UnsetType = msgspec.UNSET
 
@@ -327,7 +330,7 @@ def _examples(names: dict[str, int]) -> Examples:
     return Examples(len(names), sorted(islice(names, _EXAMPLES_MAX)))
 
 
-def _instance_view(call: Call, record: InstanceRecord) -> views.InstanceView:
+def _instance_view(call: Call, record: InstanceRecord) -> InstanceView:
     """Return an instance without its remaining lease time, so that the response does not wait for the leader."""
     view = views.instance(record, call.store.brief_lease(record.lease), None, call.app.zone)
     view.consul = call.app.consul_view(record.spec, call.store) or msgspec.UNSET

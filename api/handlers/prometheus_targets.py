@@ -16,6 +16,7 @@ from discovery.api.handlers import instance_search, instances, topics
 from discovery.api.request.context import JSON, Call
 from discovery.api.request.pagination import in_slices
 from discovery.api.schema import codec
+from discovery.api.schema.responses.targets import Targets
 from discovery.api.schema.types import choice
 from discovery.base.errors import Unavailable
 from discovery.base.model import STATUSES, Instance, InstanceRecord, Port
@@ -92,7 +93,7 @@ async def _groups(matches: Iterable[InstanceRecord | None], selector: str | None
         async for record, addresses, port in in_slices(claims):
             if owned := owners.owned(record, addresses, port.port):
                 targets = [inputs.join_host_port(address, port.port) for address in owned]
-                group = {"targets": targets, "labels": _labels(record, port)}
+                group = Targets(targets, _labels(record, port))
                 groups.append(codec.encode(group))
     return groups
 

@@ -18,7 +18,7 @@ from discovery.api.http import problem
 from discovery.api.request import containers
 from discovery.api.request.context import Call
 from discovery.api.schema import codec, requests
-from discovery.api.schema.responses import RegistrationResult, Registrations
+from discovery.api.schema.responses.registrations import RegistrationResult, Registrations
 from discovery.api.schema.types import ANYTHING, LEASE_ID, TEXT, Body, Field, Kind, integer_range, list_of
 from discovery.base import limits
 from discovery.base.access.acl import AccessTarget
@@ -90,7 +90,7 @@ async def register(call: Call) -> web.StreamResponse:
     remaining = await call.registry.remaining(tuple(writer.not_renewed)) if writer.not_renewed else {}
     written = [outcome for outcome in outcomes if isinstance(outcome, Written)]
     results = [_result(call, outcome, remaining) for outcome in outcomes]
-    body: Registrations = {"failed": len(items) - len(written), "results": results}
+    body = Registrations(failed=len(items) - len(written), results=results)
     revision = max((result.revision for result in written), default=0)
     dns = max((result.dns for result in written), default=0)
     return await call.write_response(Written(revision, changed=True, dns=dns), 200, body)
@@ -190,7 +190,7 @@ class _Writer:
 def _result(call: Call, outcome: _Outcome, remaining_ms: Mapping[int, int | None]) -> RegistrationResult:
     """Format an outcome. A lease that is not in ``remaining_ms`` has its full TTL."""
     if isinstance(outcome, RegistryError):
-        return {"status": outcome.status, "problem": problem.document(outcome)}
+        return RegistrationResult(status=outcome.status, problem=problem.document(outcome))
     lease = outcome.lease
     view = instances.registered_view(call, outcome, None if lease is None else remaining_ms.get(lease.id, lease.ttl_ms))
-    return {"status": 201 if outcome.created else 200, "instance": view}
+    return RegistrationResult(status=201 if outcome.created else 200, instance=view)

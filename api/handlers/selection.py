@@ -8,6 +8,7 @@ from operator import attrgetter
 from typing import Final, NamedTuple
 
 from aiohttp import web
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from discovery.api.handlers import instance_search, instances, topics
@@ -17,7 +18,13 @@ from discovery.api.request.candidate_cache import Candidates
 from discovery.api.request.context import Call
 from discovery.api.request.pagination import PAGE_QUERY, SCAN_STEP, SLICE, Page, in_slices, page_of, take_page
 from discovery.api.schema import codec, requests
-from discovery.api.schema.responses import Selection, SelectionGroup, SelectionOutcome
+from discovery.api.schema.responses.selection import (
+    PositionView,
+    Selection,
+    SelectionGroup,
+    SelectionOutcome,
+    SelectionStep,
+)
 from discovery.base import service_settings
 from discovery.base.model import InstanceRecord, Policy, Service
 from discovery.base.naming import sites
@@ -81,21 +88,21 @@ async def get(call: Call) -> web.StreamResponse:
     steps = [*source.steps, *decision.steps]
     if ignores_marks:
         steps = [_STALE_STEP if step.rule == "suspect" else step for step in steps]
-    body: Selection = {
-        "position": {"host": position.agent, "locality": position.locality},
-        "site": source.site or None,
-        "stale": source.is_stale,
-        "groups": [await _group_view(call, candidates, decision, group, page) for group in decision.groups],
-        "steps": [{"rule": step.rule, "detail": step.detail} for step in steps],
-        "revision": revision,
-    }
+    body = Selection(
+        position=PositionView(position.agent, position.locality),
+        site=source.site or None,
+        stale=source.is_stale,
+        groups=[await _group_view(call, candidates, decision, group, page) for group in decision.groups],
+        steps=[SelectionStep(step.rule, step.detail) for step in steps],
+        revision=revision,
+    )
     if ids := _ids(call):
         policy = service.policy
         if weight is not None:
             policy = replace(policy or Policy(), use_weight=True)
             candidates = _with_weight(candidates, ids, weight, policy, position)
             decision = await _decide(candidates.counts, policy, position, min_healthy_ppm)
-        body["outcomes"] = _outcome_views(ids, candidates, decision, policy, position)
+        body.outcomes = _outcome_views(ids, candidates, decision, policy, position)
     return call.read_response(body, index, revision)
 
 
@@ -266,16 +273,14 @@ async def _group_view(
         _ID,
         lambda record: instances.json_size(record) * len(decision.groups),
     )
-    view: SelectionGroup = {
-        "tag": group.tag or None,
-        "percent": selection.percent(group.weight, sum(other.weight for other in decision.groups)),
-        "tier": group.tier or None,
-        "size": group.size,
-        "instances": await instances.instance_views(call, records),
-    }
-    if next_after is not None:
-        view["next"] = next_after
-    return view
+    return SelectionGroup(
+        tag=group.tag or None,
+        percent=selection.percent(group.weight, sum(other.weight for other in decision.groups)),
+        tier=group.tier or None,
+        size=group.size,
+        instances=await instances.instance_views(call, records),
+        next=next_after or UNSET,
+    )
 
 
 def _with_weight(candidates: Candidates, ids: list[str], weight: int, policy: Policy, position: Position) -> Candidates:
@@ -296,13 +301,13 @@ def _outcome_views(
     """Return the outcome of each candidate that has one of these IDs."""
     specs = [candidates.records[place].spec for id in ids if (place := _place(candidates, id)) is not None]
     return [
-        {
-            "id": spec.id,
-            "tags": list(result.tags),
-            "percent": result.percent,
-            "rule": result.rule,
-            "detail": result.detail,
-        }
+        SelectionOutcome(
+            id=spec.id,
+            tags=list(result.tags),
+            percent=result.percent,
+            rule=result.rule,
+            detail=result.detail,
+        )
         for spec, result in zip(specs, outcomes(specs, decision, candidates.weights, policy, position), strict=True)
     ]
 

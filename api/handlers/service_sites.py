@@ -1,30 +1,13 @@
 """``GET …/services/{service}/sites``: the other sites that have instances of a service."""
 
-from typing import TypedDict
-
 from aiohttp import web
 
 from discovery.api.request.context import Call
 from discovery.api.schema import codec, requests
+from discovery.api.schema.responses.services import ServiceSites, SiteCount
 from discovery.base.naming import sites
 from discovery.cluster.registry import topics
 from discovery.cluster.registry.topics import Topic, index_of
-
-
-class SiteCount(TypedDict):
-    """The mirrored instances of a service at one site. ``stale`` is true while its sync cannot reach the site."""
-
-    site: str
-    instances: int
-    ready: int
-    stale: bool
-
-
-class ServiceSites(TypedDict):
-    """The other sites that have instances of a service, sorted by name."""
-
-    sites: list[SiteCount]
-    revision: int
 
 
 def topic_of(namespace: str, service: str) -> Topic:
@@ -44,8 +27,8 @@ async def get(call: Call) -> web.StreamResponse:
     """List the other sites that have instances of a service. The service need not exist at this site."""
     store, subject = call.store, topic(call)
     _, namespace, service = subject
-    body: ServiceSites = {"sites": [], "revision": store.revision}
+    body = ServiceSites(sites=[], revision=store.revision)
     for site in store.service_sites(namespace, service):
         instances, ready = store.counts(sites.mirror_namespace(namespace, site), service)
-        body["sites"].append({"site": site, "instances": instances, "ready": ready, "stale": site in store.stale_sites})
+        body.sites.append(SiteCount(site, instances, ready, stale=site in store.stale_sites))
     return call.read_response(body, index_of(store, subject), store.revision)

@@ -5,13 +5,14 @@ from collections.abc import Iterator
 from typing import Final
 
 from aiohttp import hdrs, web
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from discovery.api.handlers import active_host, topics
 from discovery.api.request.context import Call
 from discovery.api.request.pagination import filter_names, in_slices, names_after, page_of, take_page
 from discovery.api.schema import codec, requests, views
-from discovery.api.schema.responses import Namespaces, ServiceCount
+from discovery.api.schema.responses.services import Namespaces, ServiceCount, Services, ServiceView
 from discovery.base import limits, service_settings
 from discovery.base.access import mesh
 from discovery.base.access.acl import permission_error
@@ -36,10 +37,7 @@ async def list_namespaces(call: Call) -> web.StreamResponse:
         names_after(store.namespaces(), page.after), lambda name: call.access.allows_any_in("read", name)
     )
     names, next_after = await take_page(readable, page.limit, str)
-    body: Namespaces = {"namespaces": names}
-    if next_after is not None:
-        body["next"] = next_after
-    return call.read_response(body, index, revision)
+    return call.read_response(Namespaces(names, next_after or UNSET), index, revision)
 
 
 async def list_services(call: Call) -> web.StreamResponse:
@@ -53,12 +51,12 @@ async def list_services(call: Call) -> web.StreamResponse:
     )
     names, next_after = await take_page(readable, page.limit, str)
     items = [_service_counts(store, namespace, name) async for name in in_slices(names)]
-    return call.read_response(views.page("services", items, next_after, revision), index, revision)
+    return call.read_response(Services(items, revision, next_after or UNSET), index, revision)
 
 
 def _service_counts(store: Store, namespace: str, name: str) -> ServiceCount:
     instances, ready = store.counts(namespace, name)
-    return {"name": name, "instances": instances, "ready": ready, "braked": store.braked(namespace, name)}
+    return ServiceCount(name, instances, ready, store.braked(namespace, name))
 
 
 async def get(call: Call) -> web.StreamResponse:
@@ -68,12 +66,12 @@ async def get(call: Call) -> web.StreamResponse:
     index = index_of(store, topics.service_with_address(call))
     record = store.service(namespace, name)
     view = _view(call, namespace, name, record)
-    if record is None and not view["instances"] and not view["address"]:
+    if record is None and not view.instances and not view.address:
         return call.not_found(NotFound(f"no service {name} in namespace {namespace}"), index)
     return call.read_response(view, index, store.revision)
 
 
-def _view(call: Call, namespace: str, name: str, record: ServiceRecord | None) -> views.ServiceView:
+def _view(call: Call, namespace: str, name: str, record: ServiceRecord | None) -> ServiceView:
     store = call.store
     counts, braked = store.counts(namespace, name), store.braked(namespace, name)
     address = service_addresses.find(store.key, namespace, name)
@@ -109,7 +107,7 @@ async def put(call: Call) -> web.StreamResponse:
     if spec.allow_from and (bare := mesh.without_sidecar(call.store.instances(namespace, name))):
         notes += (f"allow_from does not protect the instances without a sidecar: {brief(bare)}",)
     if notes:
-        view["notes"] = notes
+        view.notes = notes
     return await call.write_response(result, 201 if result.created else 200, view)
 
 

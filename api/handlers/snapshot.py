@@ -24,6 +24,7 @@ from discovery.api.http.chunked import aborting_on_error
 from discovery.api.http.problem import RequestTimeout
 from discovery.api.request.context import BYTES, REVISION, Call
 from discovery.api.schema import views
+from discovery.api.schema.responses.snapshot import Restored, RestoredBackup
 from discovery.base import feature_levels, limits
 from discovery.base.command import Command, Idempotency, Stage, Switch, Unstage, Written
 from discovery.base.errors import (
@@ -108,13 +109,13 @@ async def put(call: Call) -> web.StreamResponse:
         with await _open_replaced(call, history) as file:
             done = await restore(call, _read(file), force=True, from_cluster=history, is_undo=True)
     head = done.header
-    body = {
-        "revision": done.result.revision,
-        "history": call.store.history,
-        "undo": done.replaced,
-        "from": {"revision": head.revision, "history": head.history, "zone": head.zone, "counts": head.counts},
-        "tokens_to_review": done.added_tokens if history is None else [],  # an undo knows every revocation
-    }
+    body = Restored(
+        revision=done.result.revision,
+        history=call.store.history,
+        undo=done.replaced,
+        backup=RestoredBackup(head.revision, head.history, head.zone, head.counts),
+        tokens_to_review=done.added_tokens if history is None else [],  # an undo knows every revocation
+    )
     return await call.write_response(done.result, 200, body)
 
 
@@ -144,7 +145,7 @@ async def _read(file: BinaryIO) -> AsyncIterator[bytes]:
         raise NotApplied(f"cannot read {file.name}: {error.strerror}; use another node") from error
 
 
-class Restored(NamedTuple):
+class RestoreOutcome(NamedTuple):
     """The outcome of a restore. ``replaced`` is the history whose state was saved for an undo."""
 
     result: Written
@@ -155,7 +156,7 @@ class Restored(NamedTuple):
 
 async def restore(
     call: Call, file: AsyncIterator[bytes], *, force: bool, from_cluster: str = "", is_undo: bool = False
-) -> Restored:
+) -> RestoreOutcome:
     """Save the current state, and replace it with a backup. Raises RegistryError.
 
     Args:
@@ -210,7 +211,7 @@ class _Restore:
         self._refusal: OtherCluster | None = None
         self._parts = 0
 
-    async def run(self) -> Restored:
+    async def run(self) -> RestoreOutcome:
         """Stage the backup, save the current state, then switch to the backup.
 
         With an idempotency key, a non-empty cluster is no immediate error: an earlier attempt may have filled it.
@@ -231,7 +232,7 @@ class _Restore:
         elif self._copies is not None:
             await self._copies.flush()
             logger.info("restored a backup; to undo that, run `discovery snapshot undo %s`", replaced)
-        return Restored(result, head, replaced, restored_tokens.report(tokens, call.store))
+        return RestoreOutcome(result, head, replaced, restored_tokens.report(tokens, call.store))
 
     async def _prepare(self) -> backup.Header:
         try:

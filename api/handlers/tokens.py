@@ -5,7 +5,8 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from aiohttp import web
-from msgspec.structs import replace
+from msgspec import UNSET
+from msgspec.structs import asdict, replace
 
 from discovery.api.handlers import topics
 from discovery.api.request.context import IDEMPOTENCY_KEY, Call
@@ -14,7 +15,7 @@ from discovery.api.request.pagination import PAGE_QUERY, names_after, page_of, t
 from discovery.api.request.router import Endpoint, Route, for_operators
 from discovery.api.schema import codec, views
 from discovery.api.schema.requests import LABEL
-from discovery.api.schema.responses import NewToken, OldSecretView, RevokedToken, RotatedToken, Tokens, TokenView
+from discovery.api.schema.responses.tokens import NewToken, OldSecretView, RevokedToken, RotatedToken, Tokens, TokenView
 from discovery.api.schema.types import DURATION, TEXT, Body, Field, Kind, described, list_of, nullable
 from discovery.base import limits
 from discovery.base.access import acl, join_token, token_lifecycle
@@ -125,7 +126,7 @@ async def create(call: Call) -> web.StreamResponse:
     token = replace(token, voucher_key=tokens.new_key())  # now, so that every backup of the token has the key
     token = replace(token, renewed_ms=expires_ms and now_ms)  # the leader dates its creation by its own clock
     result = await call.write(PutToken(token))
-    body: NewToken = {"token": text, "name": token.name, "allow": list(token.rules), "expires": _expires(token)}
+    body = NewToken(token=text, name=token.name, allow=list(token.rules), expires=_expires(token))
     return await call.write_response(result, 201, body)
 
 
@@ -153,7 +154,8 @@ async def rotate(call: Call) -> web.StreamResponse:
 
     token, result = await change(call, _name(call), rotated)
     text = f"{token_lifecycle.prefix(token.name, token.serial)}.{secret}"
-    body: RotatedToken = {"token": text, **_token_view(call, token), "is_own": call.access.name == token.name}
+    view = _token_view(call, token)
+    body = RotatedToken(token=text, **asdict(view), is_own=call.access.name == token.name)
     return await call.write_response(result, 200, body)
 
 
@@ -241,7 +243,7 @@ async def revoke(call: Call) -> web.StreamResponse:
 async def revoke_value(call: Call) -> web.StreamResponse:
     """Revoke a token by its value, without putting that into a URL."""
     name, result = await _revoke(call, REVOKE.read(call.body)["token"].strip())
-    body: RevokedToken = {"name": name or None}
+    body = RevokedToken(name=name or None)
     return await call.write_response(result, 200, body)
 
 
@@ -256,27 +258,28 @@ async def list_tokens(call: Call) -> web.StreamResponse:
     }
     names, next_after = await take_page(names_after(list(by_name), page.after), page.limit, str)
     items = [_token_view(call, by_name[name]) for name in names]
-    return call.read_response(views.page("tokens", items, next_after, store.revision), store.revision, store.revision)
+    body = Tokens(items, store.revision, next_after or UNSET)
+    return call.read_response(body, store.revision, store.revision)
 
 
 def _token_view(call: Call, token: Token) -> TokenView:
     now_ms = _now_ms(call)
-    old_secrets: list[OldSecretView] = [
-        {
-            "expires": views.timestamp(token_lifecycle.overlap_end_ms(token, old) or None),
-            "last_used": views.timestamp(call.app.tokens.last_use_ms(old.digest, now_ms)),
-        }
+    old_secrets = [
+        OldSecretView(
+            expires=views.timestamp(token_lifecycle.overlap_end_ms(token, old) or None),
+            last_used=views.timestamp(call.app.tokens.last_use_ms(old.digest, now_ms)),
+        )
         for old in token_lifecycle.old_secrets(token, now_ms)
     ]
-    return {
-        "name": token.name,
-        "allow": list(token.rules),
-        "created": views.timestamp(token.created_ms),
-        "creator": token.creator or None,
-        "expires": _expires(token),
-        "state": token_lifecycle.state(token, now_ms),
-        "old_secrets": old_secrets,
-    }
+    return TokenView(
+        name=token.name,
+        allow=list(token.rules),
+        created=views.timestamp(token.created_ms),
+        creator=token.creator or None,
+        expires=_expires(token),
+        state=token_lifecycle.state(token, now_ms),
+        old_secrets=old_secrets,
+    )
 
 
 def _expires(token: Token) -> str | None:

@@ -3,7 +3,7 @@
 from typing import Final
 
 from discovery.api.schema.codec import encode, excerpt
-from discovery.api.schema.responses import ProblemView
+from discovery.api.schema.responses.problems import Fault, ProblemView
 from discovery.base.errors import ClientError, Overloaded, RegistryError, TooLarge, Unauthorized
 
 CONTENT_TYPE: Final = "application/problem+json"
@@ -40,16 +40,14 @@ class ReadRejected(Overloaded):
 
 def document(error: RegistryError) -> ProblemView:
     """Return the problem document: type, title, status, detail and, for invalid input, the invalid fields."""
-    view: ProblemView = {
-        "type": error.type,
-        "title": error.title,
-        "status": error.status,
-        "detail": error.detail.encode("utf-8", "replace").decode(),  # it may quote a lone surrogate
-    }
+    view = ProblemView(
+        type=error.type,
+        title=error.title,
+        status=error.status,
+        detail=error.detail.encode("utf-8", "replace").decode(),  # it may quote a lone surrogate
+    )
     if error.errors:
-        view["errors"] = [
-            {"field": fault.field, "rule": fault.rule, "value": excerpt(fault.value)} for fault in error.errors
-        ]
+        view.errors = [Fault(fault.field, fault.rule, excerpt(fault.value)) for fault in error.errors]
     return view
 
 

@@ -14,7 +14,7 @@ from discovery.api.request.list_cache import ListCache
 from discovery.api.request.listing_cache import ListingCache
 from discovery.api.request.member_news import MemberNews
 from discovery.api.request.quorum import QuorumMonitor
-from discovery.api.schema.views import ConsulView
+from discovery.api.schema.responses.instances import ConsulView
 from discovery.api.watch.manager import WatchManager
 from discovery.base.errors import RegistryError
 from discovery.base.model import Instance

@@ -8,9 +8,12 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 import msgspec
+from msgspec import UNSET
 
 from discovery.api.schema import views
 from discovery.api.schema.codec import encode
+from discovery.api.schema.responses.instances import Instances, InstanceView
+from discovery.api.schema.responses.services import SettingsView
 from discovery.base.model import InstanceRecord, lease_text
 from discovery.cluster.registry.sized_cache import SizedCache
 
@@ -50,15 +53,14 @@ class CachedList(msgspec.Struct, frozen=True, gc=False):
 
 
 def list_body(
-    items: list[views.InstanceView], next_after: str | None, revision: int, settings: views.SettingsView | None
-) -> Mapping[str, object]:
+    items: list[InstanceView], next_after: str | None, revision: int, settings: SettingsView | None
+) -> Instances:
     """Return a page of instances. ``settings`` are for clients that apply the selection rules themselves."""
-    page = views.page("instances", items, next_after, revision)
-    return page if settings is None else {"settings": settings, **page}
+    return Instances(settings=settings or UNSET, instances=items, revision=revision, next=next_after or UNSET)
 
 
 def build_list(
-    state: State, records: Sequence[InstanceRecord], zone: str, settings: views.SettingsView | None = None
+    state: State, records: Sequence[InstanceRecord], zone: str, settings: SettingsView | None = None
 ) -> CachedList:
     """Encode the instances as a template."""
     items = [views.instance(record, None, None, zone) for record in records]

@@ -3,11 +3,11 @@
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-import msgspec
-from msgspec import UNSET, UnsetType
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from discovery.api.schema.codec import ascii_lower, parse, reject, reject_all, seconds, text
+from discovery.api.schema.responses.instances import CheckView
 from discovery.api.schema.types import (
     DURATION,
     FLAG,
@@ -77,30 +77,6 @@ CHECK: Final = Body(
         "on_failure": Field(choice(*ON_FAILURE), "The action when the check fails (default not_ready)"),
     }
 )
-
-
-class CheckView(msgspec.Struct, gc=False, kw_only=True):
-    """A health check. Durations are in seconds. Options that are unset or belong to another type are omitted."""
-
-    type: str
-    address: str | UnsetType = UNSET
-    port: int | UnsetType = UNSET
-    interval: float | int | None
-    timeout: float | int | None
-    success_threshold: int
-    failure_threshold: int
-    on_failure: str
-    path: str | UnsetType = UNSET
-    service: str | UnsetType = UNSET
-    target: str | UnsetType = UNSET
-    method: str | UnsetType = UNSET
-    headers: dict[str, str] | UnsetType = UNSET
-    body: str | UnsetType = UNSET
-    warning_statuses: tuple[int, ...] | UnsetType = UNSET
-    tls: bool | UnsetType = UNSET
-    tls_server_name: str | UnsetType = UNSET
-    tls_skip_verify: bool | UnsetType = UNSET
-    alias: dict[str, str] | UnsetType = UNSET
 
 
 def check_views(spec: Instance) -> tuple[CheckView, ...]:

@@ -7,11 +7,14 @@ so that a client resumes after a complete revision.
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from heapq import merge
 from operator import itemgetter
-from typing import Any, Final
+from typing import Final
 
 import msgspec
+from msgspec import UNSET
 
 from discovery.api.schema import codec, views
+from discovery.api.schema.responses.instances import ConsulView, InstanceView
+from discovery.api.schema.responses.watch import WatchLine
 from discovery.base.model import (
     Change,
     ChangeSet,
@@ -44,7 +47,7 @@ class SiteChange(msgspec.Struct, frozen=True, gc=False):
 
 Entry = InstanceRecord | ServiceRecord | tuple[str, KeyRecord]
 """One entry of the state."""
-ConsulNames = Callable[[Instance], views.ConsulView | None]
+ConsulNames = Callable[[Instance], ConsulView | None]
 _Item = tuple[int, Change | SiteChange, bool] | None
 
 
@@ -96,35 +99,36 @@ class ChangeEncoder:
     def line(self, revision: int, change: Change | SiteChange, more: bool, consul: bool = False) -> bytes:
         """Encode one change."""
         if isinstance(change, SiteChange):
-            line = {"kind": "put", "revision": revision, "resource": "site", "site": change.site, "stale": change.stale}
-            return codec.encode(line | {"more": True} if more else line)
-        fields: dict[str, Any] = {"kind": change.kind, "revision": revision, "resource": change.resource}
+            line = WatchLine("put", revision, "site", site=change.site, stale=change.stale, more=more or UNSET)
+            return codec.encode(line)
+        line = WatchLine(change.kind, revision, change.resource)
         if change.resource == "key":
-            fields["key"] = change.name
+            line.key = change.name
         else:
-            fields["namespace"], fields["service"] = change.namespace, change.service
+            line.namespace, line.service = change.namespace, change.service
             if change.resource == "instance":
-                fields["id"] = change.name
-        self._add_record(fields, change.record)
-        if consul and isinstance(change.record, InstanceRecord):
-            fields["instance"].consul = self._consul(change.record.spec) or msgspec.UNSET
+                line.id = change.name
+        self._add_record(line, change, consul)
         if change.record is None or change.reason == VIEW_REASON:
-            fields["reason"] = change.reason
+            line.reason = change.reason
         if more:
-            fields["more"] = True
-        return codec.encode(fields)
+            line.more = True
+        return codec.encode(line)
 
-    def _add_record(self, fields: dict[str, Any], record: InstanceRecord | ServiceRecord | KeyRecord | None) -> None:
+    def _add_record(self, line: WatchLine, change: Change, consul: bool) -> None:
+        record = change.record
         if isinstance(record, InstanceRecord):
-            fields["instance"] = self._instance(record)
+            line.instance = self._instance(record)
+            if consul:
+                line.instance.consul = self._consul(record.spec) or UNSET
         elif isinstance(record, KeyRecord):
-            fields["value_base64"] = codec.encode_base64(public_value(fields["key"], record.value))
-            fields["lease"] = lease_text(record.lease) if record.lease else None
-            fields["create_revision"], fields["version"] = record.create_revision, record.version
+            line.value_base64 = codec.encode_base64(public_value(change.name, record.value))
+            line.lease = lease_text(record.lease) if record.lease else None
+            line.create_revision, line.version = record.create_revision, record.version
         elif isinstance(record, ServiceRecord):
-            fields["settings"] = views.settings(record.spec)
+            line.settings = views.settings(record.spec)
 
-    def _instance(self, record: InstanceRecord) -> views.InstanceView:
+    def _instance(self, record: InstanceRecord) -> InstanceView:
         """Return the instance as GET does, but without the remaining lease time. An ended lease has no TTL."""
         view = views.instance(record, None, None, self._zone)
         if record.lease:
@@ -240,11 +244,11 @@ def transfer_encode(data: bytes, format: Format) -> bytes:
 
 def marker(kind: str, revision: int, format: Format) -> Chunk:
     """Encode a ``synced`` or ``progress`` line: all changes up to ``revision`` have been sent."""
-    line = codec.encode({"kind": kind, "revision": revision})
+    line = codec.encode(WatchLine(kind, revision))
     return Chunk(transfer_encode(frame_line(line, format, revision), format), revision, revision, True)
 
 
 def end_line(revision: int, reason: str, detail: str, format: Format) -> bytes:
     """Encode the last line of a watch, with the reason and the revision to resume after."""
-    line = codec.encode({"kind": "end", "revision": revision, "reason": reason, "detail": detail})
+    line = codec.encode(WatchLine("end", revision, reason=reason, detail=detail))
     return transfer_encode(frame_line(line, format, None), format)

@@ -5,15 +5,13 @@ the checks of ranges and feature levels, and the audit trail are derived from it
 field in :class:`Service` or :class:`Policy`. CONTRIBUTING.md shows how to add one.
 """
 
-# Annotations are not postponed here. A view in another module inherits from PlainSettingsView, and
-# msgspec would look up the names of its types in that module.
-from typing import Any, Final, Literal, TypedDict
+from typing import Any, Final, Literal
 
 import msgspec
 from msgspec.structs import asdict, replace
 
 from discovery.base import feature_levels, limits
-from discovery.base.model import Policy, Service, ServiceType
+from discovery.base.model import Policy, Service
 
 _NO_RULES: Final = Policy()
 _DEFAULTS: Final = asdict(Service("", "")) | asdict(_NO_RULES)
@@ -189,26 +187,6 @@ SETTINGS: Final = (
     ),
 )
 """All settings, in the order in which the API and the command show them."""
-
-
-class PlainSettingsView(TypedDict):
-    """The settings that the API shows as they are stored, with their types for the OpenAPI document."""
-
-    type: ServiceType
-    virtual_ips: tuple[str, ...]
-    external_name: str | None
-    dns_ttl: int | None
-    publish_not_ready: bool
-    prefer: tuple[str, ...]
-    prefer_min: int
-    use_priority: bool
-    use_weight: bool
-    max_addresses: int
-    failover: tuple[str, ...]
-    aliases: tuple[str, ...]
-    allow_from: tuple[str, ...]
-    service_address: bool | None
-    active_host: str | None
 
 
 BY_NAME: Final = {setting.name: setting for setting in SETTINGS}

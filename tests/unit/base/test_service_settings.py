@@ -5,6 +5,7 @@ import json
 import pytest
 
 from discovery.api.schema import requests, views
+from discovery.api.schema.responses.services import SettingsView
 from discovery.base import service_settings
 from discovery.base.command import SetService
 from discovery.base.errors import InvalidInput
@@ -30,7 +31,7 @@ def test_every_stored_field_is_a_setting():
 
 
 def test_every_setting_has_a_type_in_the_view():
-    assert views.SettingsView.__annotations__.keys() == service_settings.BY_NAME.keys()
+    assert SettingsView.__struct_fields__ == tuple(service_settings.BY_NAME)
 
 
 def test_every_setting_has_an_option_or_a_command():
@@ -53,7 +54,7 @@ def test_fields_of_later_levels_come_last(record):
 def test_highest_integer_is_stored_and_shown_and_needs_its_level(setting):
     highest = setting.bounds[1]
     spec = parse(**{setting.name: highest}).service
-    assert views.settings(spec)[setting.name] == highest
+    assert getattr(views.settings(spec), setting.name) == highest
     assert setting.level in service_settings.levels(spec)
 
 

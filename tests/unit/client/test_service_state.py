@@ -5,6 +5,7 @@ from collections import Counter
 from typing import Any
 
 import pytest
+from msgspec.structs import asdict
 
 from discovery.api.schema import views
 from discovery.base import model
@@ -67,11 +68,13 @@ def test_settings_survive_the_api_format() -> None:
         policy = model.Policy(
             prefer, rng.randint(1, 3), share % 2 == 0, share % 3 == 0, (("a", share), ("b", 10_000 - share))
         )
-        parsed = ServiceSettings.from_json(views.settings(model.Service("default", "web", policy=policy))).policy
+        parsed = ServiceSettings.from_json(
+            asdict(views.settings(model.Service("default", "web", policy=policy)))
+        ).policy
         assert parsed is not None
         assert model.Policy(**parsed._asdict()) == policy
     assert (
-        ServiceSettings.from_json(views.settings(model.Service("default", "web")))
+        ServiceSettings.from_json(asdict(views.settings(model.Service("default", "web"))))
         == ServiceSettings.from_json({})
         == ServiceSettings()
     )

@@ -20,7 +20,7 @@ def test_template_is_filled_with_leases_and_revision() -> None:
         views.instance(records[2], Lease(9, 1_500), None, "cluster.local"),
     ]
     text = cached.render([10_000, 1_500], {7: 9_500, 9: None}, 12)
-    assert text == encode(views.page("instances", expected, None, 12))
+    assert text == encode({"instances": expected, "revision": 12})
 
 
 def test_empty_service_is_rendered() -> None:

@@ -76,7 +76,7 @@ def test_host_label_matches_dns(hostname: str | None, id: str, address: str, lab
 
 
 def test_key_view_has_base64_value_and_hex_lease() -> None:
-    assert views.key("a", KeyRecord(b"1", 0, 1, 2, 3)) == {
+    assert json.loads(encode(views.key("a", KeyRecord(b"1", 0, 1, 2, 3)))) == {
         "key": "a",
         "value_base64": "MQ==",
         "revision": 2,
@@ -84,13 +84,13 @@ def test_key_view_has_base64_value_and_hex_lease() -> None:
         "version": 3,
         "lease": None,
     }
-    assert views.key("a", KeyRecord(b"", 255, 1, 2, 3))["lease"] == "00000000000000ff"
+    assert views.key("a", KeyRecord(b"", 255, 1, 2, 3)).lease == "00000000000000ff"
 
 
 def test_event_times_are_utc() -> None:
     view = views.event(Event("expired", "default", "web", "web-0", 9, 1_700_000_000_123, "n1", 1_699_999_990_000, "x"))
-    assert view["time"] == "2023-11-14T22:13:20.123Z"
-    assert view["last_heartbeat"] == "2023-11-14T22:13:10.000Z"
+    assert view.time == "2023-11-14T22:13:20.123Z"
+    assert view.last_heartbeat == "2023-11-14T22:13:10.000Z"
     assert views.timestamp(None) is None
 
 

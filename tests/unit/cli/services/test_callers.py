@@ -7,10 +7,11 @@ from typing import Any
 import pytest
 
 from discovery.api.schema import views
+from discovery.api.schema.codec import encode
 from discovery.base.model import Service, ServiceRecord
 
 RECORD = ServiceRecord(Service("default", "api", allow_from=("default/web", "ops/*")), 1, 1, 1)
-CURRENT = json.loads(json.dumps(views.service("default", "api", RECORD, (0, 0), 0, "local")))
+CURRENT = json.loads(encode(views.service("default", "api", RECORD, (0, 0), 0, "local")))
 AT_OLD_EDGE = {name: value for name, value in CURRENT.items() if name != "allow_from"}
 
 

@@ -5,11 +5,12 @@ import json
 import pytest
 
 from discovery.api.schema import views
+from discovery.api.schema.codec import encode
 from discovery.base.model import Service, ServiceRecord
 from discovery.cli.services import service
 
 RECORD = ServiceRecord(Service("default", "web", service_address=False), 1, 1, 1)
-OPTED_OUT = json.loads(json.dumps(views.service("default", "web", RECORD, (0, 0), 0, "local")))
+OPTED_OUT = json.loads(encode(views.service("default", "web", RECORD, (0, 0), 0, "local")))
 
 
 @pytest.mark.parametrize(

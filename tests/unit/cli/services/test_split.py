@@ -7,10 +7,11 @@ from typing import Any
 import pytest
 
 from discovery.api.schema import views
+from discovery.api.schema.codec import encode
 from discovery.cli.services import split
 from discovery.client import Instance
 
-CURRENT = json.loads(json.dumps({**views.service("default", "web", None, (0, 0), 0, "local"), "ports": []}))
+CURRENT = json.loads(encode(views.service("default", "web", None, (0, 0), 0, "local")))
 
 
 def instance(*tags: str, **fields: Any) -> Instance:
