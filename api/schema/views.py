@@ -3,7 +3,7 @@
 import datetime
 import hashlib
 import ipaddress
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from functools import lru_cache
 from typing import Any, Final, cast
 
@@ -239,11 +239,3 @@ def event(record: Event) -> EventView:
         reason = marks.REASONS.get(view.suspect, record.detail)  # an edge may follow a newer cluster
         view.detail = reason if record.kind == "suspect" else f"ended: {reason}"
     return view
-
-
-def page(name: str, items: list[Any], next_after: str | None, revision: int) -> Mapping[str, Any]:
-    """Return one page of a list. It has ``next`` only if there are more items."""
-    body = {name: items, "revision": revision}
-    if next_after is not None:
-        body["next"] = next_after
-    return body

@@ -44,7 +44,8 @@ class EchoResolver:
 
     def query(self, name: str, type: str, client: str = "", source: object = None) -> Mapping[str, Any]:
         self.client = client
-        return {"rcode": "NOERROR", "answers": [{"name": name, "type": type}], "stale": False}
+        record = {"name": name, "type": type, "ttl": 5, "data": "10.0.0.1"}
+        return {"rcode": "NOERROR", "answers": [record], "stale": False}
 
 
 class Response(msgspec.Struct):

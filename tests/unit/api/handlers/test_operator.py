@@ -113,7 +113,7 @@ async def test_cluster_status_is_this_nodes_view(client: Any) -> None:
 
 async def test_resolve_uses_the_resolver(client: Any) -> None:
     response = await client.request("GET", "/api/v1/resolve?name=web.default.svc.cluster.local&type=srv")
-    record = {"name": "web.default.svc.cluster.local", "type": "SRV"}
+    record = {"name": "web.default.svc.cluster.local", "type": "SRV", "ttl": 5, "data": "10.0.0.1"}
     assert response.json == {"rcode": "NOERROR", "answers": [record], "stale": False}
     assert (await client.request("GET", "/api/v1/resolve?name=x")).json["answers"][0]["type"] == "A"
     for query, field in (("", "name"), ("?name=x&type=%20", "type"), (f"?name={'x' * 1025}", "name")):

@@ -416,7 +416,9 @@ async def test_resolve_needs_read_permission_on_the_name(closed: Any, monkeypatc
         ("1.0.0.10.in-addr.arpa", 403, 403),
     ):
         assert (await resolve(name, a), await resolve(name, web)) == (status_a, status_web), name
-    alias = {"rcode": "NOERROR", "answers": [{"name": f"web.a.{svc}."}, {"name": f"db.b.{svc}."}], "stale": False}
+    cname = {"name": f"web.a.{svc}.", "type": "CNAME", "ttl": 5, "data": f"db.b.{svc}."}
+    address = {"name": f"db.b.{svc}.", "type": "A", "ttl": 5, "data": "10.0.0.1"}
+    alias = {"rcode": "NOERROR", "answers": [cname, address], "stale": False}
     monkeypatch.setattr(closed.server.app.resolver, "query", lambda *_: alias)
     assert (await resolve(f"web.a.{svc}", web), await resolve(f"web.a.{svc}", bearer(OPERATOR))) == (403, 200)
 

@@ -157,7 +157,7 @@ class ByClient:
     service_zones = ("cluster.local",)
 
     def query(self, name: str, type: str, client: str = "", source: object = None) -> dict[str, Any]:
-        return {"rcode": "NOERROR", "answers": [{"name": name, "data": client}], "stale": False}
+        return {"rcode": "NOERROR", "answers": [{"name": name, "type": "A", "ttl": 5, "data": client}], "stale": False}
 
 
 async def test_blocking_resolve_is_not_shared_across_client_addresses(client: Any, registry: Any) -> None:

@@ -97,8 +97,3 @@ def test_event_times_are_utc() -> None:
 @pytest.mark.parametrize(("milliseconds", "year"), [(0, "1970-"), (2**53, "9999-"), (-(2**80), "1970-")])
 def test_out_of_range_timestamp_is_clamped(milliseconds: int, year: str) -> None:
     assert str(views.timestamp(milliseconds)).startswith(year)
-
-
-def test_page_has_next_only_if_there_is_more() -> None:
-    assert views.page("items", [1], None, 5) == {"items": [1], "revision": 5}
-    assert views.page("items", [1], "a", 5) == {"items": [1], "revision": 5, "next": "a"}
