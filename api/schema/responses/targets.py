@@ -1,6 +1,4 @@
-"""The response types for the targets of Prometheus and Envoy."""
-
-from typing import Any
+"""The response types for the targets of Prometheus."""
 
 import msgspec
 
@@ -10,11 +8,3 @@ class Targets(msgspec.Struct, gc=False):
 
     targets: list[str]
     labels: dict[str, str]
-
-
-class Endpoints(msgspec.Struct, gc=False):
-    """An Envoy DiscoveryResponse."""
-
-    version_info: str
-    type_url: str
-    resources: list[dict[str, Any]]

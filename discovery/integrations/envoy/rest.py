@@ -33,6 +33,14 @@ from discovery.integrations.envoy.endpoints.groups import Chunks, Encoding, dige
 from discovery.integrations.envoy.endpoints.resources import TYPE, ResourceName, parse
 
 
+class Endpoints(msgspec.Struct, gc=False):
+    """An Envoy DiscoveryResponse."""
+
+    version_info: str
+    type_url: str
+    resources: list[dict[str, Any]]
+
+
 class _Request(msgspec.Struct):
     """The fields of a DiscoveryRequest that are used."""
 

@@ -4,7 +4,6 @@ from typing import Final
 
 from discovery.api.request.facts import Fact
 from discovery.api.request.router import Endpoint, Route
-from discovery.api.schema.responses.targets import Endpoints
 from discovery.integrations.envoy import rest
 from discovery.integrations.envoy.identity import routes as identity
 
@@ -15,7 +14,7 @@ ROUTES: Final = (
         POST=Endpoint(
             rest.endpoints,
             body=rest.REQUEST,
-            responses={200: Endpoints, 304: None},
+            responses={200: rest.Endpoints, 304: None},
             permission="read",
             scope="each",
             facts=[Fact.SHOWS_INSTANCES, Fact.READS_BY_POST],
