@@ -5,7 +5,7 @@ import hashlib
 import ipaddress
 from collections.abc import Iterable
 from functools import lru_cache
-from typing import Any, Final, cast
+from typing import Final, cast
 
 import msgspec
 
@@ -16,7 +16,7 @@ from discovery.api.schema.responses.instances import InstanceView, MirroredCheck
 from discovery.api.schema.responses.keys import DeleteResult, GetResult, KeyView, OperationResult, Revision
 from discovery.api.schema.responses.leases import LeaseView
 from discovery.api.schema.responses.services import PortView, ServiceView, SettingsView
-from discovery.base import limits, service_settings
+from discovery.base import limits
 from discovery.base.command import OpResult
 from discovery.base.model import (
     Event,
@@ -25,6 +25,7 @@ from discovery.base.model import (
     KeyRecord,
     Lease,
     Mirror,
+    Policy,
     Port,
     Service,
     ServiceRecord,
@@ -126,6 +127,7 @@ def instance(record: InstanceRecord, attached_lease: Lease | None, remaining_ms:
 
 PPM: Final = 1_000_000  # parts per million
 SHARES_PER_PERCENT: Final = limits.SPLIT_TOTAL // 100
+_NO_RULES: Final = Policy()
 
 
 def service(
@@ -145,7 +147,7 @@ def service(
     return ServiceView(
         namespace=namespace,
         name=name,
-        **_setting_values(spec),
+        **msgspec.structs.asdict(settings(spec)),
         address=None if address is None else address.address,
         address_obstacle=address.obstacle if address and address.obstacle else None,
         instances=counts[0],
@@ -159,18 +161,29 @@ def service(
 
 def settings(spec: Service) -> SettingsView:
     """Return the view of a service's settings."""
-    return SettingsView(**_setting_values(spec))
-
-
-def _setting_values(spec: Service) -> dict[str, Any]:
-    """Return each setting in the unit and the form that the API shows."""
-    view = service_settings.values(spec)
-    view["ports"] = ports(spec.ports)
-    view["default_ttl"] = seconds(spec.default_ttl_ms)
-    view["min_healthy"] = None if spec.min_healthy_ppm is None else spec.min_healthy_ppm / PPM
-    view["brake_timeout"] = seconds(spec.brake_timeout_ms)
-    view["split"] = {tag: _percent(share) for tag, share in view["split"]}
-    return view
+    policy = spec.policy or _NO_RULES
+    return SettingsView(
+        type=spec.type,
+        virtual_ips=spec.virtual_ips,
+        ports=ports(spec.ports),
+        external_name=spec.external_name,
+        dns_ttl=spec.dns_ttl,
+        default_ttl=seconds(spec.default_ttl_ms),
+        publish_not_ready=spec.publish_not_ready,
+        min_healthy=None if spec.min_healthy_ppm is None else spec.min_healthy_ppm / PPM,
+        brake_timeout=seconds(spec.brake_timeout_ms),
+        prefer=policy.prefer,
+        prefer_min=policy.prefer_min,
+        use_priority=policy.use_priority,
+        use_weight=policy.use_weight,
+        max_addresses=policy.max_addresses,
+        split={tag: _percent(share) for tag, share in policy.split},
+        failover=policy.failover,
+        aliases=spec.aliases,
+        allow_from=spec.allow_from,
+        service_address=spec.service_address,
+        active_host=spec.active_host,
+    )
 
 
 def _percent(share: int) -> float | int:

@@ -1,6 +1,6 @@
 """The settings of a service. No I/O.
 
-:data:`SETTINGS` declares every setting once. The request schema, the view, the options of ``discovery service set``,
+:data:`SETTINGS` declares every setting once. The request schema, the options of ``discovery service set``,
 the checks of ranges and feature levels, and the audit trail are derived from it. A setting's default is that of its
 field in :class:`Service` or :class:`Policy`. CONTRIBUTING.md shows how to add one.
 """
