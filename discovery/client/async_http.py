@@ -1,8 +1,8 @@
 """An asyncio client of the HTTP API, with keep-alive connections and failover.
 
-A request moves to the next server after a connection error, a timeout, or status 429, 502, 503 or 504. Callers must
-make their writes safe to repeat. The client library uses idempotency keys. The container tracker makes each write
-conditional on its lease or on the id being free, and retries it until its outcome is known.
+:mod:`.failover` decides where a request goes. Callers must make their writes safe to repeat. The client library uses
+idempotency keys. The container tracker makes each write conditional on its lease or on the id being free, and retries
+it until its outcome is known.
 """
 
 import asyncio
@@ -16,7 +16,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from http import HTTPStatus
 from types import SimpleNamespace
-from typing import Any, Final, Self
+from typing import Any, Final, NoReturn, Self
 
 import aiohttp
 from yarl import URL
@@ -24,9 +24,10 @@ from yarl import URL
 from discovery.base.credentials import client_tls
 from discovery.base.retry.server_list import InvalidServer, ServerList
 from discovery.client import protocol
+from discovery.client.failover import Attempt, Failover, Failures
 from discovery.client.login import Login
 from discovery.client.protocol import FAILOVER_STATUSES as FAILOVER_STATUSES
-from discovery.client.protocol import Attempts, Request, Sleep, Stream
+from discovery.client.protocol import Request, Sleep, Stream
 from discovery.client.protocol import Unreachable as Unreachable
 from discovery.client.servers import to_list
 
@@ -220,71 +221,58 @@ class AsyncClient:
             expect_json: also fail over if a successful response has a body that is not a JSON object.
         """
 
-        async def perform(step: Request | Sleep | str) -> protocol.Response | None:
+        async def perform(step: Attempt | Sleep) -> protocol.Response | str | None:
             if isinstance(step, Sleep):
                 await asyncio.sleep(step.seconds)
                 return None
-            if isinstance(step, Request):  # a login; any other step is the token for the caller's request
-                return await self._send("", step, expect_json=True)
-            return await self._send(step, request, expect_json)
+            is_login = step.request is not request
+            return await self._attempt(step, expect_json or is_login)
 
+        failover = Failover(self._servers, self._give_up)
         if isinstance(self.token, Login):
-            return await protocol.drive_async(self.token.authorize(request.timeout_s or TIMEOUT_S), perform)
-        return await self._send(self.token, request, expect_json)
+            steps = failover.send_logged_in(request, self.token, request.timeout_s or TIMEOUT_S)
+        else:
+            steps = failover.send(request, self._read_token)
+        return await protocol.drive_async(steps, perform)
 
-    async def _send(self, token: str, request: Request | Stream, expect_json: bool) -> protocol.Response:
-        reasons = []
-        failure = Unreachable
-        route = request.route if isinstance(request, Request) else ServerList.attempts
-        attempts = Attempts(request.method if isinstance(request, Request) else "GET", request.path, request.headers)
-        for url in route(self._servers):
-            try:
-                response = await self._exchange(token, url, request, attempts)
-                must_be_json = expect_json and response.ok and bool(response.body)
-                if must_be_json and not isinstance(_decode(response).value, dict):
-                    raise aiohttp.ClientPayloadError("the response is not a JSON object; is this a discovery server?")
-                if response.status not in FAILOVER_STATUSES:
-                    self.reachable = True
-                    return attempts.final(response)
-                problem = _decode(response)
-                reasons.append(f"{url}: {problem.error_text()}")
-                if _is_queued(problem):
-                    failure = Queued
-            except (aiohttp.ClientError, OSError, TimeoutError, InvalidServer) as error:
-                reasons.append(f"{url}: {describe_error(error)}")
-            self._servers.failed(url)
-        self.reachable = False
-        raise failure("; ".join(reasons), attempts.outcome)
-
-    def _reread(self, token: str) -> str:
+    def _read_token(self) -> str:
+        assert isinstance(self.token, str)
         if self._token_file:
-            self.token = token = client_tls.read_token(self._token_file, token)
-        return token
+            self.token = client_tls.read_token(self._token_file, self.token)
+        return self.token
 
-    def _headers(self, token: str) -> dict[str, str]:
-        headers = self._servers.request_headers()
-        if token:
-            return headers | {"Authorization": f"Bearer {token}"}
-        return headers
+    def _give_up(self, failures: Failures, outcome: str) -> NoReturn:
+        self.reachable = False
+        reasons = []
+        kind = Unreachable
+        for url, result in failures:
+            if isinstance(result, str):
+                reasons.append(f"{url}: {result}")
+                continue
+            problem = _decode(result)
+            reasons.append(f"{url}: {problem.error_text()}")
+            if _is_queued(problem):
+                kind = Queued
+        raise kind("; ".join(reasons), outcome)
 
-    async def _exchange(self, token: str, url: str, request: Request | Stream, attempts: Attempts) -> protocol.Response:
-        """Send a request to one server.
-
-        Repeat it if the token file has changed since it was sent, as happens when the daemon that writes it restarts.
-        """
-        token = self._reread(token)
-        response = await self._request(token, url, request, attempts)
-        if response.status == HTTPStatus.UNAUTHORIZED:
-            rejected = token
-            token = self._reread(token)
-            if token != rejected:
-                response = await self._request(token, url, request, attempts)
+    async def _attempt(self, attempt: Attempt, expect_json: bool) -> protocol.Response | str:
+        """Return the response of one server, or the reason why it sent no usable one."""
+        try:
+            response = await self._request(attempt)
+        except (aiohttp.ClientError, OSError, TimeoutError, InvalidServer) as error:
+            return describe_error(error)
+        must_be_json = expect_json and response.ok and bool(response.body)
+        if must_be_json and not isinstance(_decode(response).value, dict):
+            return "the response is not a JSON object; is this a discovery server?"
+        if response.status not in FAILOVER_STATUSES:
+            self.reachable = True
         return response
 
-    async def _request(self, token: str, url: str, request: Request | Stream, attempts: Attempts) -> protocol.Response:
+    async def _request(self, attempt: Attempt) -> protocol.Response:
+        url, request, _, attempts = attempt
         default_timeout_s = FAILOVER_TIMEOUT_S if len(self._servers.regular) > 1 else TIMEOUT_S
         timeout_s = request.timeout_s or default_timeout_s
-        plain = request if isinstance(request, Request) else Request("GET", request.path, headers=request.headers)
+        plain = request if isinstance(request, Request) else Request("GET", request.path)
         delay_s = await _loop_delay_s()
         async with (
             asyncio.timeout(timeout_s + delay_s) as timeout,
@@ -293,7 +281,7 @@ class AsyncClient:
                 URL(url + plain.path, encoded=True),
                 data=plain.body,
                 allow_redirects=False,
-                headers={**plain.headers, **self._headers(token)},
+                headers=attempt.headers,
                 timeout=aiohttp.ClientTimeout(sock_connect=min(self._connect_timeout_s, timeout_s) + delay_s),
                 trace_request_ctx={"attempts": attempts},
             ) as response,

@@ -1,8 +1,7 @@
 """A blocking client of the HTTP API, built on :mod:`http.client`, with keep-alive and failover between servers.
 
-A request moves to the next server after a connection error or status 429, 502, 503 or 504. Writes carry an
-``Idempotency-Key``, so retrying after an unknown outcome is safe (guarantee 7 in docs/guarantees.md). No
-redirect is followed.
+:mod:`.failover` decides where a request goes. Writes carry an ``Idempotency-Key``, so retrying after an unknown outcome
+is safe (guarantee 7 in docs/guarantees.md). No redirect is followed.
 """
 
 import _socket
@@ -22,11 +21,11 @@ from urllib.parse import urlsplit
 from discovery.base.credentials import client_tls
 from discovery.base.retry.server_list import ServerList, server_url
 from discovery.client import forks
+from discovery.client.failover import Attempt, Attempts, Failover, Failures
 from discovery.client.login import Login
 from discovery.client.protocol import API as API
 from discovery.client.protocol import (
     CONNECT_TIMEOUT_S,
-    Attempts,
     Request,
     Route,
     Sleep,
@@ -172,6 +171,14 @@ class Connection:
         return self._http
 
 
+def _last_response(failures: Failures, outcome: str) -> Response:
+    """Return the last error response, so that the caller can show it. Raise Unreachable if there is none."""
+    responses = [result for _, result in failures if isinstance(result, Response)]
+    if responses:
+        return responses[-1]
+    raise Unreachable("no server answered\n" + "\n".join(f"  {url}: {reason}" for url, reason in failures), outcome)
+
+
 @dataclass
 class Client:
     """A client that tries its servers in the order of a :class:`ServerList`.
@@ -237,73 +244,60 @@ class Client:
             Unreachable: no server responded.
         """
         limit_s = timeout_s or self.timeout_s
+        request = Request(method, path, None, headers or {}, limit_s, route)  # its body may be a file
 
-        def perform(step: Request | Sleep | str) -> Response | None:
-            if isinstance(step, str):  # the token for the caller's request
-                return self._send(step, method, path, body, headers, limit_s, failover_on, read_body, route)
-            if isinstance(step, Request):  # a login
-                return self._send("", step.method, step.path, step.body, None, step.timeout_s or limit_s)
-            if self._aborted:
-                raise Unreachable("the request was aborted")
-            time.sleep(step.seconds)
-            return None
+        def perform(step: Attempt | Sleep) -> Response | str | None:
+            if isinstance(step, Attempt) and step.request is request:
+                return self._attempt(step, body, read_body)
+            return self._perform(step)
 
         if isinstance(self.token, Login):
-            return drive(self.token.authorize(limit_s), perform)
-        if self.token_file is not None:
-            self.token = client_tls.read_token(self.token_file, self.token)
-        return self._send(self.token, method, path, body, headers, limit_s, failover_on, read_body, route)
+            return drive(self._failover().send_logged_in(request, self.token, limit_s, failover_on), perform)
+        return drive(self._failover().send(request, self._read_token, failover_on), perform)
 
     def log_out(self) -> None:
         """Revoke the tokens of the client's login, if it has one."""
 
-        def perform(step: object) -> Response:
+        def send(step: object) -> Response:
             assert isinstance(step, Request)
-            timeout_s = step.timeout_s or self.timeout_s
-            return self._send("", step.method, step.path, step.body, step.headers, timeout_s, route=step.route)
+            return drive(self._failover().send(step), self._perform)
 
         if isinstance(self.token, Login):
-            drive(self.token.log_out(), perform)
+            drive(self.token.log_out(), send)
 
-    def _send(
-        self,
-        token: str,
-        method: str,
-        path: str,
-        body: Body,
-        headers: Mapping[str, str] | None,
-        timeout_s: float,
-        failover_on: frozenset[int] = FAILOVER_STATUSES,
-        read_body: BodyReader = http.client.HTTPResponse.read,
-        route: Route = ServerList.attempts,
-    ) -> Response:
-        request_headers = {**self.server_list.request_headers(), **(headers or {})}
+    def _failover(self) -> Failover:
+        return Failover(self.server_list, _last_response, self.only, lambda: self._aborted)
+
+    def _read_token(self) -> str:
+        assert isinstance(self.token, str)
+        if self.token_file is not None:
+            self.token = client_tls.read_token(self.token_file, self.token)
+        return self.token
+
+    def _perform(self, step: Attempt | Sleep) -> Response | str | None:
+        """Perform a step of a login or a logout."""
+        if isinstance(step, Attempt):
+            assert isinstance(step.request, Request)
+            return self._attempt(step, step.request.body, http.client.HTTPResponse.read)
+        if self._aborted:
+            raise Unreachable("the request was aborted")
+        time.sleep(step.seconds)
+        return None
+
+    def _attempt(self, attempt: Attempt, body: Body, read_body: BodyReader) -> Response | str:
+        """Return the response of one server, or the reason why it sent none."""
+        url, request, headers, record = attempt
+        assert isinstance(request, Request)
         if body is not None:
-            request_headers["Content-Type"] = content_type(path)
-        if token:
-            request_headers["Authorization"] = f"Bearer {token}"
-
-        last_error: Response | None = None
-        reasons = []
-        attempts = Attempts(method, path, request_headers)
-        urls = [self.only] if self.only else route(self.server_list)
-        for url in urls:
-            connection = self._connection(url)
-            try:
-                response = connection.request(method, path, body, request_headers, timeout_s, read_body, attempts)
-                if response.status not in failover_on:
-                    return attempts.final(response)
-                last_error = response
-            except (OSError, http.client.HTTPException, InvalidServer) as error:
-                if https_hint := connection.https_hint(error):
-                    attempts.refused()  # the server could not read it
-                reasons.append(f"{url}: {https_hint or client_tls.describe_error(error)}")
-            if not self._aborted:
-                self.server_list.failed(url)
-
-        if last_error is not None:
-            return attempts.final(last_error)
-        raise Unreachable("no server answered\n" + "\n".join(f"  {reason}" for reason in reasons), attempts.outcome)
+            headers = {**headers, "Content-Type": content_type(request.path)}
+        timeout_s = request.timeout_s or self.timeout_s
+        connection = self._connection(url)
+        try:
+            return connection.request(request.method, request.path, body, headers, timeout_s, read_body, record)
+        except (OSError, http.client.HTTPException, InvalidServer) as error:
+            if https_hint := connection.https_hint(error):
+                record.refused()  # the server could not read it
+            return https_hint or client_tls.describe_error(error)
 
     def _connection(self, url: str) -> Connection:
         if url not in self._connections:

@@ -25,7 +25,6 @@ CONNECT_TIMEOUT_S: Final = 2.0
 HEARTBEATS_PER_TTL: Final = 3
 LINE_BYTES_MAX: Final = 4 * 1024 * 1024  # of one line in a stream; a value of 512 KiB takes about 700 KiB
 OUTCOME_UNKNOWN: Final = "the write was sent, but its outcome is unknown"
-_UNEXAMINED_STATUSES: Final = frozenset({401, 403, 429})  # a server sends these before it looks up an idempotency key
 _CLIENT_NAME: Final = uuid.uuid4().hex[:12]
 
 type Clock = Callable[[], float]
@@ -76,48 +75,6 @@ class Response:
         return json.loads(self.body)
 
 
-class Attempts:
-    """The attempts of one request at its servers, which together decide what is known about a write."""
-
-    def __init__(self, method: str, path: str, headers: Mapping[str, str]) -> None:
-        self._is_write = method not in ("GET", "HEAD") and path != f"{API}login"  # a login only precedes a request
-        self._has_key = "Idempotency-Key" in headers
-        self._sent = 0
-        self._refused = 0
-
-    def sending(self) -> None:
-        """Record that a connection is open, and that the request starts to leave."""
-        self._sent += 1
-
-    def refused(self) -> None:
-        """Record that the last attempt has certainly had no effect."""
-        self._refused += 1
-
-    def answered(self, response: Response) -> None:
-        """Record the response to the last attempt. Unlike a server, a proxy may send 503 after it has forwarded it."""
-        is_not_applied = response.status == 503 and b'"/problems/' in response.body
-        if is_not_applied or 300 <= response.status < 500:
-            self.refused()
-
-    @property
-    def outcome(self) -> str:
-        """What became of a write that no server has confirmed. It is empty for a read."""
-        if not self._is_write:
-            return ""
-        if self._sent > self._refused:
-            return OUTCOME_UNKNOWN
-        return "the write was not applied" if self._sent else "the write was not sent"
-
-    def final(self, response: Response) -> Response:
-        """Return the response that ends the request, with ``may_be_applied`` set."""
-        if response.ok or self.outcome != OUTCOME_UNKNOWN:
-            return response
-        # If an earlier attempt with this key had succeeded, the server would have repeated its result.
-        if self._has_key and response.status < 500 and response.status not in _UNEXAMINED_STATUSES:
-            return response
-        return replace(response, may_be_applied=True)
-
-
 @dataclass(frozen=True)
 class Request:
     """A request for the first server that can serve it. ``timeout_s`` applies to each server."""
@@ -159,7 +116,7 @@ class Sleep:
 type Operation[T] = Generator[Request | Stream | Sleep, Any, T]
 
 
-def drive[Step, T](operation: Generator[Step, Any, T], perform: Callable[[Step], Response | None]) -> T:
+def drive[Step, T](operation: Generator[Step, Any, T], perform: Callable[[Step], object]) -> T:
     """Run an operation to its end and return its result."""
     with contextlib.closing(operation):
         try:
@@ -175,9 +132,7 @@ def drive[Step, T](operation: Generator[Step, Any, T], perform: Callable[[Step],
             return cast(T, end.value)
 
 
-async def drive_async[Step, T](
-    operation: Generator[Step, Any, T], perform: Callable[[Step], Awaitable[Response | None]]
-) -> T:
+async def drive_async[Step, T](operation: Generator[Step, Any, T], perform: Callable[[Step], Awaitable[object]]) -> T:
     """Like :func:`drive`, with asyncio."""
     with contextlib.closing(operation):
         try:

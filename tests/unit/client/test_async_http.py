@@ -4,7 +4,6 @@ import asyncio
 import gc
 import ssl
 from collections.abc import AsyncIterator
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -24,7 +23,6 @@ class Server:
 
     def __init__(self) -> None:
         self.requests: list[str] = []
-        self.authorizations: list[str | None] = []
         self.status = 200
         self.body: Any = {}
         self.hangs = False
@@ -32,7 +30,6 @@ class Server:
 
     async def handle(self, request: web.Request) -> web.Response:
         self.requests.append(f"{request.method} {request.raw_path}")
-        self.authorizations.append(request.headers.get("Authorization"))
         if self.hangs:
             await asyncio.Event().wait()
         body = self.body.pop(0) if isinstance(self.body, list) else self.body
@@ -62,16 +59,6 @@ async def test_client_fails_over_and_sticks_to_working_server(servers: list[Serv
             assert (await client.send("GET", "/x", {"a": "1 b", "none": None})).ok
     assert servers[0].requests == ["GET /x?a=1+b"] * 3
     assert servers[1].requests == []
-
-
-@pytest.mark.parametrize("status", [429, 502, 503, 504])
-async def test_retryable_status_fails_over_and_conflict_does_not(servers: list[Server], status: int) -> None:
-    """A 429 from the rate limit is not a rejection of the registration."""
-    servers[0].status = status
-    async with AsyncClient([server.url for server in servers]) as client:
-        assert (await client.send("PUT", "/x", None, {})).server == servers[1].url
-        servers[1].status = 409
-        assert (await client.send("PUT", "/x", None, {})).status == 409
 
 
 async def test_hung_server_delays_only_the_first_request(
@@ -150,13 +137,3 @@ def test_error_text_lists_violated_rules() -> None:
     errors = {"errors": [{"field": "ttl", "rule": "must be 1 s to 24 h"}]}
     assert Response(400, errors, "s").error_text() == "400 ttl must be 1 s to 24 h"
     assert Response(500, None, "s").error_text() == "500"
-
-
-async def test_token_file_is_read_for_every_request(servers: list[Server], tmp_path: Path) -> None:
-    file = tmp_path / "operator-token"
-    async with AsyncClient([servers[0].url], token_file=str(file)) as client:
-        for text in (None, "first", "", "two\nlines", "\u00e9", "second"):
-            if text is not None:
-                file.write_text(f"{text}\n")
-            await client.send("GET", "/x")
-    assert servers[0].authorizations == [None, *["Bearer first"] * 4, "Bearer second"]

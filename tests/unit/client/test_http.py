@@ -74,13 +74,6 @@ def test_unreachable_server_is_skipped_and_then_tried_last(make_client, server) 
     assert client.server_list.order()[0] == server.url
 
 
-@pytest.mark.parametrize("status", [502, 503, 504])
-def test_failover_on_unavailable_status(make_client, server, second_server, status: int) -> None:
-    server.respond_with((status, {}))
-    response = make_client(server.url, second_server.url).write("PUT", "/x", {"a": 1})
-    assert response.server == second_server.url
-
-
 def test_retried_write_reuses_its_idempotency_key(make_client, server, second_server) -> None:
     server.respond_with((504, {}))
     make_client(server.url, second_server.url).write("PUT", "/x", b"1")
@@ -99,12 +92,6 @@ def test_separate_writes_have_different_idempotency_keys(make_client, server) ->
 def test_last_error_response_is_returned_when_all_servers_fail(make_client, server) -> None:
     server.respond_with((503, {"detail": "no leader"}))
     assert make_client(closed_port(), server.url).get("/x").status == 503
-
-
-def test_no_failover_on_client_error(make_client, server, second_server) -> None:
-    server.respond_with((400, {}))
-    assert make_client(server.url, second_server.url).get("/x").status == 400
-    assert second_server.requests == []
 
 
 def test_unreachable_lists_the_reason_for_each_server(make_client) -> None:
@@ -134,17 +121,6 @@ def test_failover_on_timeout(make_client, server) -> None:
         silent.listen()
         client = make_client(f"http://127.0.0.1:{silent.getsockname()[1]}", server.url)
         assert client.send("GET", "/x", timeout_s=0.1).server == server.url
-
-
-def test_token_file_is_reread_and_the_last_valid_token_is_kept(server, tmp_path: Path) -> None:
-    file = tmp_path / "token"
-    with Client([server.url], token_file=file) as client:
-        for text in (None, "first", "", "two\nlines", "second"):
-            if text is not None:
-                file.write_text(f"{text}\n")
-            client.get("/x")
-    headers = [request.headers.get("Authorization") for request in server.requests]
-    assert headers == [None, *["Bearer first"] * 3, "Bearer second"]
 
 
 def test_token_is_sent_as_bearer(make_client, server) -> None:

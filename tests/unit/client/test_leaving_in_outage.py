@@ -51,14 +51,14 @@ def keep(request, monkeypatch):
         drive(outage.state.keep(lambda: outage.now, drain_s), perform)
 
     def with_asyncio(outage, drain_s):
-        async def attempt(token, url, step, attempts):
-            outage.attempt(url, step.method, step.path, step.timeout_s)
+        async def attempt(step):
+            outage.attempt(step.url, step.request.method, step.request.path, step.request.timeout_s)
 
         async def perform(step):
             return outage.sleep(step) if isinstance(step, Sleep) else await client.perform(step)
 
         client = async_http.AsyncClient(SERVERS)
-        monkeypatch.setattr(client, "_exchange", attempt)
+        monkeypatch.setattr(client, "_request", attempt)
         asyncio.run(drive_async(outage.state.keep(lambda: outage.now, drain_s), perform))
 
     return blocking if request.param == "blocking" else with_asyncio
