@@ -378,18 +378,9 @@ def test_async_client_loads_no_server_module() -> None:
     script = "import sys; from discovery.client import *; print(*sys.modules)"
     modules = subprocess.check_output([sys.executable, "-c", script], text=True).split()
     packages = {name.split(".")[1] for name in modules if name.startswith("discovery.")}
-    assert packages == {
-        "access",
-        "client",
-        "limits",
-        "naming",
-        "retry",
-        "security",
-        "syntax",
-        "system",
-        "text",
-        "traffic",
-    }
+    assert packages == {"base", "client"}
+    of_base = {name.split(".")[2] for name in modules if name.startswith("discovery.base.")}
+    assert of_base == {"access", "credentials", "limits", "naming", "retry", "syntax", "system", "text", "traffic"}
     assert not {"aiohttp.web", "uvloop"} & set(modules)
 
 
