@@ -169,7 +169,7 @@ class Authorizer:
 
     def _hides_keys(self) -> bool:
         state = self._registry.store.key
-        return edge_keys.are_kept_off(state) or edge_keys.awaits_default(state, self._registry.level)
+        return edge_keys.are_kept_off(state) or edge_keys.awaits_default(state)
 
     def log_denial(self, call: Call, error: RegistryError) -> None:
         """Log a denied request. Log lines are rate limited, and each includes the total count."""

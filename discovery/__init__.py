@@ -4,7 +4,7 @@ import os
 import sys
 import warnings
 
-__version__ = "0.12.0"
+__version__ = "0.13.0"
 
 
 def _warn_if_installed_twice() -> None:

@@ -3,7 +3,7 @@
 import ipaddress
 import re
 from functools import partial
-from typing import Any, Final, cast
+from typing import Final, cast
 
 from aiohttp import hdrs, web
 
@@ -245,10 +245,6 @@ def _environment(field: str, value: object) -> str:
     return name
 
 
-def _container_service(has_volume: bool = False, **fields: Any) -> ContainerService:
-    return ContainerService(**fields)
-
-
 _LINE: Final = Kind(_line, {"type": "string", "maxLength": TEXT_CHARS_MAX})
 _ROUTE: Final = Body(
     {
@@ -262,7 +258,6 @@ _CONTAINER_SERVICE: Final = Body(
         "name": Field(_LINE, "Its name", required=True),
         "is_in_project": Field(FLAG, "Whether it is a service of a private Compose project"),
         "aliases": Field(list_of(_LINE, limits.CONTAINER_ALIASES_MAX), "Its further names in the project"),
-        "has_volume": Field(FLAG, "Ignored; the edges of the previous release send it"),
         "hostnames": Field(list_of(_LINE, limits.CONTAINER_ALIASES_MAX), "The aliases that name an instance"),
         "networks": Field(list_of(_LINE, limits.CONTAINER_NETWORKS_MAX), "The networks of its containers"),
         "is_apart": Field(FLAG, "Whether it is a Compose service whose project is not this host's"),
@@ -296,7 +291,7 @@ _NETWORK: Final = Body(
         "has_private_projects": Field(FLAG, "Whether it keeps Compose projects private"),
         "environment": Field(Kind(_environment, TEXT.schema), "Its environment"),
         "container_services": Field(
-            list_of(_CONTAINER_SERVICE.kind_of(_container_service), limits.HOST_CONTAINER_SERVICES_MAX),
+            list_of(_CONTAINER_SERVICE.kind_of(ContainerService), limits.HOST_CONTAINER_SERVICES_MAX),
             "The services of its containers, running or stopped",
         ),
         "group_addresses": Field(

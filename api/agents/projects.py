@@ -14,7 +14,7 @@ from discovery.api.request.token_access import require_agent
 from discovery.api.schema import codec, requests
 from discovery.api.schema.responses.projects import CopyView, ProjectList, ProjectView, ServiceHosts
 from discovery.api.schema.types import FLAG, NAME_SCHEMA, TEXT, Body, Field, Kind, list_of, map_of
-from discovery.base import feature_levels, limits
+from discovery.base import limits
 from discovery.base.errors import Conflict, NotApplied, NotFound, PreconditionFailed
 from discovery.base.model import REPLICATED, STATUSES, Instance, is_name
 from discovery.base.traffic import holds
@@ -92,7 +92,7 @@ async def share(call: Call) -> web.StreamResponse:
     chosen = {_name("active_hosts", service): host for service, host in fields.get("active_hosts", {}).items()}
 
     def plan(projects: Projects) -> Plan:
-        _require_upgrade(projects, f"share {name}")
+        _require_adoption(projects, f"share {name}")
         commands = projects.share(name, chosen, fields.get("default_host", ""))
         return [] if fields.get("dry_run") else commands
 
@@ -106,7 +106,7 @@ async def release(call: Call) -> web.StreamResponse:
     host = codec.ascii_lower(call.option("host") or "")
 
     def plan(projects: Projects) -> Plan:
-        _require_upgrade(projects, f"release {name}")
+        _require_adoption(projects, f"release {name}")
         return projects.release(name, host)
 
     await call.registry.barrier()
@@ -135,11 +135,10 @@ async def request_roles(call: Call) -> web.StreamResponse:
     return call.json_response(_projects(call).roles(host), ALREADY_VISIBLE)
 
 
-def _require_upgrade(projects: Projects, action: str) -> None:
-    projects.require_upgraded_hosts(action)
+def _require_adoption(projects: Projects, action: str) -> None:
+    """Raise Conflict while the leader has yet to adopt the projects of data that has no records of them."""
     if not projects.is_enforced:
-        level = feature_levels.ACTIVE_HOSTS
-        raise Conflict(f"cannot {action} before the cluster has feature level {level}; until then, all are shared")
+        raise Conflict(f"cannot {action} before the leader has adopted the existing projects; try again")
 
 
 async def _apply(call: Call, plan: Callable[[Projects], Plan]) -> None:

@@ -42,7 +42,6 @@ async def check_change(call: Call, spec: Service, if_revision: int | None) -> No
             raise Conflict(f"{name} is on several hosts, so it needs an active host: promote one, or declare replicas")
         return
 
-    projects.require_upgraded_hosts(f"give {name} an active host")
     if spec.active_host in copies and copies[spec.active_host].is_replicated:
         raise Conflict(f"{name} has the label discovery.replicated on {spec.active_host}: deploy it without that first")
     if spec.active_host in reported.keys() - copies.keys():

@@ -32,7 +32,7 @@ async def get(call: Call) -> web.StreamResponse:
         raise Unavailable("the cluster has not formed yet")
     # A restore makes all edges load the state at once, and its backup may have the former default.
     has_settings = call.store.restored or call.store.key(SETTINGS_KEY) is not None
-    if has_settings and edge_keys.awaits_default(call.store.key, call.registry.level):
+    if has_settings and edge_keys.awaits_default(call.store.key):
         raise Unavailable("the leader is about to turn off the setting edge_keys; retry")
     if since is None:
         return await _send_state(call)

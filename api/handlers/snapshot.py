@@ -15,7 +15,6 @@ import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from typing import BinaryIO, Final, NamedTuple
 
-import msgspec
 from aiohttp import hdrs, web
 
 import discovery
@@ -25,7 +24,7 @@ from discovery.api.http.problem import RequestTimeout
 from discovery.api.request.context import BYTES, REVISION, Call
 from discovery.api.schema import views
 from discovery.api.schema.responses.snapshot import Restored, RestoredBackup
-from discovery.base import feature_levels, limits
+from discovery.base import limits
 from discovery.base.command import Command, Idempotency, Stage, Switch, Unstage, Written
 from discovery.base.errors import (
     Conflict,
@@ -277,9 +276,16 @@ class _Restore:
 
     async def _switch(self, head: backup.Header, history: str) -> Written:
         serial = backup.restored_serial(head.serial, time.time_ns() // 1_000_000)
-        command = Switch(self._id, self._parts, history, head.revision, serial, self._force)
-        if self._call.registry.level >= feature_levels.UNDO:
-            command = msgspec.structs.replace(command, source=head.history, is_undo=self._is_undo)
+        command = Switch(
+            self._id,
+            self._parts,
+            history,
+            head.revision,
+            serial,
+            self._force,
+            source=head.history,
+            is_undo=self._is_undo,
+        )
         idempotency = None if self._key is None else Idempotency(self._key, self._request_digest.digest())
         try:
             return await self._write(command, idempotency)

@@ -6,8 +6,8 @@ it to :data:`FLOOR` at once, and further once every member has announced a highe
 entry, peer message or snapshot section gets a level and is used only when that level is in force
 (docs/decisions/011-feature-levels.md).
 
-Release 0.1.0 supports level 6, 0.7.0 level 11, 0.8.0 level 12, 0.9.0 level 13, 0.10.0 level 14, 0.11.0 level 15, and
-0.12.0 level 16. The levels below the floor occur only in stored data.
+Release 0.1.0 supports level 6, 0.7.0 level 11, 0.8.0 level 12, 0.9.0 level 13, 0.10.0 level 14, 0.11.0 level 15,
+0.12.0 level 16, and 0.13.0 level 17. The levels below the floor occur only in stored data.
 """
 
 from typing import Final
@@ -114,13 +114,15 @@ ACTIVE_HOSTS: Final = 16
 """A service can have one active host, and a Compose project belongs to one host or is shared. A restore keeps both."""
 NAMED_EVENTS: Final = 16
 """The events of a container have its name and its address."""
-FLOOR: Final = 15
+FLOOR: Final = 16
 """The level of the previous release. A peer below it is refused, and a leader raises the cluster to it at once."""
-LEVEL: Final = 16
+LEVEL: Final = 17
 """The highest level that this version supports."""
 
-FLOOR_RELEASE: Final = "0.11.0"
+FLOOR_RELEASE: Final = "0.12.0"
 """The release whose level is :data:`FLOOR`."""
+OVERLAY_ALONE_RELEASE: Final = "0.11.0"
+"""The last release that starts with the overlay alone, and so the one that can convert such a host."""
 REMEDY: Final = (
     "stop all nodes and edges that are older, and start the new version on their data; "
     f"or upgrade them to {FLOOR_RELEASE} first (docs/upgrade.md)"
@@ -135,12 +137,6 @@ def is_below_floor(version: str) -> bool:
     """Return whether a version, such as ``0.12.0``, is older than :data:`FLOOR_RELEASE`."""
     numbers = _release_numbers(version)
     return bool(numbers) and numbers < _release_numbers(FLOOR_RELEASE)
-
-
-def is_at_floor(version: str) -> bool:
-    """Return whether a version is :data:`FLOOR_RELEASE` or older, and so lacks the features of :data:`LEVEL`."""
-    numbers = _release_numbers(version)
-    return bool(numbers) and numbers <= _release_numbers(FLOOR_RELEASE)
 
 
 def _release_numbers(version: str) -> list[int]:

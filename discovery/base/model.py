@@ -170,8 +170,7 @@ class Declared(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """An instance's own status and weight, and the holds that override them (:mod:`discovery.base.traffic.holds`).
 
     Args:
-        is_inactive: its service has another active host. Level 16. This is no kind of hold, because an edge of the
-            previous release could not decode one more.
+        is_inactive: its service has another active host. Level 16. It is stored apart from the holds.
     """
 
     status: Status

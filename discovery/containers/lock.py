@@ -7,8 +7,6 @@ from pathlib import Path
 from typing import Final
 
 _FILE: Final = "lock"
-WITHOUT_LINK: Final = 1
-"""A byte that only a process without the link to its daemon holds, because that locks the whole file."""
 _FLOCK: Final = struct.Struct("hhqqi4x")  # struct flock: type, whence, start, length, pid
 
 
@@ -18,11 +16,11 @@ def acquire(directory: Path) -> None:
     fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB, 1)
 
 
-def holder(directory: Path, byte: int = 0) -> int | None:
-    """Return the id of the process that has the lock on a byte."""
+def holder(directory: Path) -> int | None:
+    """Return the id of the process that has the lock."""
     try:
         with (directory / _FILE).open("rb") as file:
-            found = fcntl.fcntl(file, fcntl.F_GETLK, _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, byte, 1, 0))
+            found = fcntl.fcntl(file, fcntl.F_GETLK, _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 1, 0))
     except FileNotFoundError:
         return None
     pid: int = _FLOCK.unpack(found)[-1]

@@ -24,8 +24,6 @@ from discovery.base.config.schema import Config, RawConfig
 from discovery.base.config.validation import check_exposure, read_secret
 from discovery.base.errors import ConfigError, CorruptData, NotFound
 from discovery.base.system import log, private_directory, process, standby, syscalls
-from discovery.containers import lock
-from discovery.containers.model import overlay_files
 from discovery.supervisor import STARTUP_VARIABLE, main, old_daemon, read_config, upgrade, upgrade_status
 from discovery.supervisor.config_reader import Sources
 from discovery.supervisor.sockets import effective_config
@@ -52,8 +50,6 @@ def serve(config: Config, sources: Sources | None = None) -> int:
     except ConfigError as error:
         logger.error("cannot start the daemon: %s", error.detail)
         return 2
-    if config.containers.overlay:
-        _replace_unlinked_process(Path(config.data_dir, overlay_files.DIRECTORY))
     with contextlib.suppress(OSError):  # this process can supervise too, with more memory
         _execute_again(startup)
     return main.run(startup)
@@ -66,16 +62,6 @@ def _prepare(config: Config, sources: Sources | None) -> main.Startup:
     handover = upgrade.take_handover()
     directory = private_directory.create() if handover is None else process.PrivateDirectory(*handover.directory)
     return main.Startup(config, sources, handover, directory, secret, records, process.name())
-
-
-def _replace_unlinked_process(directory: Path) -> None:
-    """Make an overlay process of the previous release load the installed version. It would register nothing.
-
-    It must load while the node process does, because DNS holds the containers' queries for only 3 s after that.
-    """
-    with contextlib.suppress(OSError):  # the daemon reports its silence
-        if pid := lock.holder(directory, lock.WITHOUT_LINK):
-            os.kill(pid, signal.SIGHUP)
 
 
 def _execute_again(startup: main.Startup) -> None:
@@ -107,7 +93,7 @@ def _run_preflight(config: Config) -> int:
     """Return the exit code of the preflight check.
 
     It fails if the new node process would refuse to start, which would also stop DNS, if the daemon or its cluster is
-    below the floor, if a package is missing, or if a stored login rule would admit nobody.
+    below the floor, or if a package is missing.
     """
     try:
         with contextlib.suppress(NotFound):  # its node process is restarting, and makes the same check
@@ -117,13 +103,11 @@ def _run_preflight(config: Config) -> int:
         if config.xds.listen or upgrade.inherited_addresses().get("xds"):
             upgrade.check_xds_packages()
         # Imported here, because only the preflight process may import Raft and the client.
-        cluster_preflight = importlib.import_module("discovery.daemon.node.cluster_preflight")
-        http_addresses = upgrade.inherited_addresses().get("http", [])
         if config.edge.follow:
-            cluster_preflight.check_level(config, http_addresses)
+            cluster_preflight = importlib.import_module("discovery.daemon.node.cluster_preflight")
+            cluster_preflight.check_level(config, upgrade.inherited_addresses().get("http", []))
         else:
             importlib.import_module("discovery.daemon.node.main").check_compatibility(config)
-            cluster_preflight.check_login_rules(config, http_addresses)
     except (ConfigError, CorruptData) as error:
         logger.error("upgrade preflight check failed: %s", error.detail)
         standby.report_failure(error.detail)

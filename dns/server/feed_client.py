@@ -231,7 +231,7 @@ class FeedClient:
         self._events = READ
         self._loop.add(sock.fileno(), READ, self._on_event)
         state = (self._index, os.getpid(), self.history, self.revision, self.bound)
-        self._send_frame(frames.Hello(*state, format=frames.FORMAT, view_format=self._format, takes_overrides=True))
+        self._send_frame(frames.Hello(*state, format=frames.FORMAT, view_format=self._format))
 
     def _disconnect(self, reason: str) -> None:
         if self._sock is None:

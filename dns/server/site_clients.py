@@ -81,8 +81,6 @@ class SiteClients:
 
     def expand(self, clients: Sequence[str], *, for_zones: bool = False) -> list[str]:
         """Return the ranges that a list of clients stands for."""
-        if clients == FORWARD_CLIENTS and not for_zones:  # the previous release's supervisor spells the default out
-            return list(self.ranges)
         ranges = [text for text in clients if text != DEFAULT_CLIENTS]
         if DEFAULT_CLIENTS in clients:
             ranges += [*self.ranges, str(SHARED_RANGE)] if for_zones else self.ranges

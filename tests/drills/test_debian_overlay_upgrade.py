@@ -14,7 +14,7 @@ from harness.cluster.container_site import TIMEOUT_S
 from harness.cluster.debian_hosts import DOCKER_28, ENGINES, PODMAN, code_blocks
 from harness.cluster.dns_query import query_dns
 from harness.cluster.releases import PREVIOUS
-from harness.containers.platform import packaged_hosts, set_up, units_with_the_engine
+from harness.containers.platform import packaged_hosts, set_up
 from harness.containers.projects import CALLS, PORT, REFUSED, Container, Project, cluster_addresses, stand_in
 from harness.containers.workloads import GLIBC, MUSL, start, steady_calls
 from harness.dev.tree import ROOT
@@ -50,7 +50,7 @@ def hosts(tmp_path_factory):
 def shop(hosts):
     """A Compose project on two hosts, in which only `api` has labels."""
     n1, _, _, worker = hosts
-    shop = Project("shop", SHOP, share=False)
+    shop = Project("shop", SHOP)
     shop.up(n1, "api", "db")
     shop.up(worker, "client")
     for service in ("api", "db"):
@@ -134,7 +134,7 @@ def test_upgrade_fails_no_call_and_keeps_the_answers(hosts, shop):
         shutil.copy(package, n1.mounts["/share"])
     answers_before, addresses_before = dns_answers(hosts), container_addresses(hosts)
 
-    # musl also asks the second name server, so this caller sees a wrong answer of either that lasts for a moment.
+    # This caller asks often enough to see a wrong answer that lasts for a moment.
     lookups = steady_calls(worker, "on-n2", protocol="lookup", pause_ms=10)
 
     with open_connection(worker, n1), open_connection(n3, n2), no_failed_call(hosts, shop), lookups as addresses:
@@ -176,10 +176,3 @@ def test_successor_inherits_the_address_of_a_container_from_before_the_upgrade(h
 
     shop.container(worker, "client").wait_for("db", "db.shop@n1/2")
     assert cluster_addresses(n1, "db", "shop") == [address]
-
-
-def test_daemon_loses_the_socket_of_the_engine_at_its_next_restart(hosts):
-    for host in hosts[2:]:
-        host.output("systemctl restart discovery")
-        wait_until_healthy(host)
-        assert units_with_the_engine(host) == ["discovery-overlay"]

@@ -3,18 +3,15 @@
 import functools
 import json
 import re
-import shutil
 
 import pytest
 
 from harness.cluster.container_site import LEASE_TTL_S, TIMEOUT_S
-from harness.cluster.debian_hosts import DOCKER_28, ENGINES, code_blocks
-from harness.cluster.releases import PREVIOUS
+from harness.cluster.debian_hosts import DOCKER_28, ENGINES
 from harness.containers import projects, workloads
-from harness.containers.platform import packaged_hosts, run_setup, set_up, set_up_container_network
+from harness.containers.platform import packaged_hosts, run_setup, set_up_container_network
 from harness.containers.projects import CALLS, PORT, REFUSED, REPLICAS, answers, cluster_addresses, stand_in
 from harness.containers.workloads import APP, CALLERS, POSTGRES, call, import_images
-from harness.dev.tree import ROOT
 from harness.waiting import eventually, throughout
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
@@ -357,44 +354,3 @@ def test_single_node_serves_its_projects_after_a_reboot(tmp_path):
                         each.container(host, "caller").wait_for(name, f"db.{each.name}@n1")
                 if not is_rebooted:
                     host.reboot()
-
-
-def test_upgrade_keeps_the_answers_of_a_spanning_project_and_of_two_whole_copies(tmp_path):
-    install, _ = code_blocks("upgrade.md", "Upgrade the package")[0].splitlines()
-    services = {"db": stand_in(expose=[PORT]), "caller": stand_in()}
-    with packaged_hosts(tmp_path, LAYERS, PREVIOUS) as hosts:
-        n1, n2, n3 = hosts
-        set_up("discovery init --systemd --container-network", [n1, n2], [n3])
-        for package in (ROOT / "dist").glob("*.deb"):
-            shutil.copy(package, n1.mounts["/share"])
-        spanning, twins = (projects.Project(name, services, share=False) for name in ("shop", "twins"))
-        spanning.up(n1, "db")
-        spanning.up(n3, "caller")
-        expected = {(spanning, n3, name): {"db.shop@n1"} for name in ("db", "db.shop")}
-        for host in (n2, n3):
-            twins.up(host)
-            expected[twins, host, "db"] = {f"db.twins@{host.name}"}
-            expected[twins, host, "db.twins"] = {"db.twins@n2", "db.twins@n3"}
-
-        def has_the_same_answers():
-            return all(
-                set(each.container(host, "caller").call(name, count=2 * CALLS)) == identities
-                for (each, host, name), identities in expected.items()
-            )
-
-        eventually(has_the_same_answers, TIMEOUT_S, "the answers before the upgrade")
-        for host in hosts:
-            assert f"db.shop:{PORT}/tcp" in host.output(f"cd /share; {install} 2>&1")
-            throughout(has_the_same_answers, 2, f"the answers after the upgrade of {host.name}")
-            if host is n2:
-                assert PREVIOUS in n1.shell("discovery service promote db.twins --host n2").stderr
-
-        replicate_caller, _ = finding(n1, "problem", "caller.twins")
-        _, promote_db = finding(n1, "problem", "db.twins")
-        throughout(has_the_same_answers, 3, "the answers with the new rules")
-        n1.output(replicate_caller)
-        n1.output(promote_db.replace("HOST", "n2"))
-        eventually(lambda: twins.container(n3, "caller").call("db") == {REFUSED: 1}, TIMEOUT_S, "the refusal")
-        twins.compose(n3, "rm --stop --force db")
-        twins.container(n3, "caller").wait_for("db", "db.twins@n2")
-        wait_until_healthy(n1)

@@ -12,20 +12,18 @@ import pytest
 
 from discovery.base import feature_levels
 from harness.cluster.container_site import TIMEOUT_S, Site, no_container_lost
-from harness.cluster.debian_hosts import ENGINES, PODMAN, Host, code_blocks, debian_hosts
+from harness.cluster.debian_hosts import ENGINES, PODMAN, Host, code_blocks, debian_hosts, set_up_tracking
 from harness.cluster.releases import PREVIOUS
-from harness.cluster.setup_hosts import join_commands
 from harness.containers.workloads import GLIBC, MUSL, call, import_images, start, steady_calls
 from harness.waiting import eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 
 LOOKUPS_MIN = 1000
-# Docker has the same subnet on every host, and the previous release has given it a second name server.
+# Docker has the same subnet on every host.
 EXPECTED_ADVICE = (
     "the address is withheld there",
     "probably cannot reach",
-    "second name server",
     "without the container network",
 )
 
@@ -59,15 +57,11 @@ def upgrade_and_lose_no_container(site: Site, hosts: list[Host]) -> None:
 
 
 def set_up_with_containers(hosts: list[Host]) -> None:
-    """Set up the previous release with `--containers`. The last host is an edge."""
-    first, *others, edge = hosts
+    """Set up the previous release so that it tracks containers without their network. The last host is an edge."""
+    *nodes, edge = hosts
     for host in hosts:
         host.install(PREVIOUS)
-    printed = {first.name: first.output("discovery init --systemd --containers")}
-    join_node, join_edge = join_commands(printed[first.name])
-    for node in others:
-        printed[node.name] = node.output(join_node)
-    printed[edge.name] = edge.output(join_edge)
+    printed = set_up_tracking(nodes, [edge])
     for host in hosts:
         Site(host.engine, hosts).apply_engine_setting(host, printed[host.name])
         import_images(host)

@@ -1,6 +1,6 @@
 """The package and the archive of ``make dist``, used as the manual says on Debian hosts without Python or a network.
 
-The upgrades start from the files of the previous release, which has an older Python.
+The upgrades start from the files of the previous release.
 """
 
 import contextlib
@@ -17,6 +17,7 @@ from pathlib import Path
 
 import pytest
 
+from discovery import __version__
 from harness.cluster.debian_hosts import (
     BUSYBOX,
     PLAIN,
@@ -41,7 +42,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(1200)]
 
 TIMEOUT_S = 120
 DIST = ROOT / "dist"
-PYTHON, PREVIOUS_PYTHON = "3.15", "3.14"
+PYTHON = "3.15"
 ADDRESS = "10.1.2.3"
 REGISTER = f"discovery register web --id web-0 --address {ADDRESS} --port http=8080 --ttl none"
 DNS = ("127.0.0.1", 8600)
@@ -104,11 +105,11 @@ def no_failed_lookups(hosts: Sequence[Host]) -> Iterator[None]:
     assert min(counts) > 10
 
 
-def running_pythons(host: Host, unit: str = "discovery") -> set[str]:
-    """Return the version of Python of each process in a unit."""
+def running_releases(host: Host, unit: str = "discovery") -> set[str]:
+    """Return the release of each process in a unit, by the directory in versions/ from which its Python comes."""
     processes = f"/sys/fs/cgroup/system.slice/{unit}.service/cgroup.procs"
     maps = host.output(f"for pid in $(cat {processes}); do cat /proc/$pid/maps || :; done")
-    return set(re.findall(r"/lib/python(3\.\d+)/", maps))
+    return {directory.partition("-")[0] for directory in re.findall(r"([^/]+)/lib/python3\.\d+/", maps)}
 
 
 def check_security(hosts: Sequence[Host]) -> None:
@@ -206,12 +207,12 @@ def test_package_gives_a_cluster_that_serves_through_an_upgrade_and_keeps_its_da
         pids = [host.show("MainPID") for host in hosts]
         with no_failed_lookups(hosts):
             for host in hosts:
-                assert running_pythons(host) == {PREVIOUS_PYTHON}
+                assert running_releases(host) == {PREVIOUS}
                 follow(host, "upgrade.md", "Upgrade the package")
-                assert running_pythons(host) == {PYTHON}
+                assert running_releases(host) == {__version__}
                 assert len(host.output("ls /opt/discovery/versions").split()) == 1
         assert [host.show("MainPID") for host in hosts] == pids
-        assert running_pythons(n2, "discovery-attend") == {PYTHON}
+        assert running_releases(n2, "discovery-attend") == {__version__}
         check_tracking(hosts, n2, "podman")
         worker.reboot()
         wait_for([worker], "web", [ADDRESS])
@@ -249,7 +250,7 @@ def test_archive_gives_a_cluster_on_debian_12_that_serves_through_an_upgrade(tmp
         with no_failed_lookups(hosts):
             for host in hosts:
                 follow_in_directory(host, "upgrade.md", "Upgrade the archive", "/dist")
-                assert running_pythons(host) == {PYTHON}
+                assert running_releases(host) == {__version__}
                 assert len(host.output(f"ls {directories[host]}/versions").split()) == 1
         check_tracking(hosts, hosts[1], "docker")
 
@@ -264,7 +265,7 @@ def test_hosts_of_the_previous_release_move_from_pip_to_the_package_while_they_s
             for host in hosts:
                 follow(host, "upgrade.md", "Upgrade the package")
                 host.output("".join(code_blocks("upgrade.md", "Move from pip to the package")))
-                assert running_pythons(host) == {PYTHON}
+                assert running_releases(host) == {__version__}
                 assert host.output("ls /opt/discovery").split() == ["bin", "libexec", "package", "versions"]
         for host in hosts:
             host.reboot()
@@ -290,11 +291,11 @@ def test_refused_upgrade_leaves_every_process_its_files(tmp_path: Path) -> None:
         host.output(f"kill -KILL {node}")
         eventually(lambda: node not in host.output("cat /srv/data/lock").split(), TIMEOUT_S, "a new node process")
         wait_until_healthy(host)
-        assert running_pythons(host) == {PREVIOUS_PYTHON}
+        assert running_releases(host) == {PREVIOUS}
 
         app = host.show("MainPID", "app")
         assert re.search(rf"still run discovery \S+: {app}\.", host.output("dpkg --configure discovery"))
-        assert running_pythons(host) == {PYTHON}
+        assert running_releases(host) == {__version__}
         host.output("systemctl stop app; /opt/discovery/libexec/prune")
         assert len(host.output("ls /opt/discovery/versions").split()) == 1
 
@@ -344,11 +345,11 @@ class TestPolicyRcD:
         printed = host.output("dpkg --install /dist/*_amd64.deb")
 
         assert self.processes(host) == before
-        assert running_pythons(host) == {PREVIOUS_PYTHON}
+        assert running_releases(host) == {PREVIOUS}
         assert "Run `discovery upgrade`" in printed
 
         host.output("discovery upgrade")
-        assert running_pythons(host) == {PYTHON}
+        assert running_releases(host) == {__version__}
 
     def test_policy_decides_for_each_unit(self, host: Host) -> None:
         policy = '#!/bin/sh\n[ "$*" != "discovery-sync@a.service restart" ] || exit 101\n'

@@ -5,7 +5,6 @@ answers a list of queries. Every later state of every host must give the same an
 """
 
 import base64
-import gzip
 import http.client
 import itertools
 import os
@@ -81,10 +80,6 @@ def has_adopted(host):
     """Return whether an agent's record has the service that the release registered on its host."""
     record = host.data / "host.json"
     return record.exists() and f"app-{host.id}-1" in record.read_text()
-
-
-def has_saved_keys(edge):
-    return b"consul/kv/conf/flagged" in gzip.decompress((edge.data / "edge.state2").read_bytes())
 
 
 class Data:
@@ -460,8 +455,6 @@ class Upgrade:
         self.upgrade_live(third)
         for node in self.nodes:
             eventually(lambda node=node: level(node) == LEVEL, WAIT_S, f"the new level at {node.id}")
-        eventually(lambda: not call(first, "GET", "settings")["edge_keys"], WAIT_S, "the new default")
-        eventually(lambda: not has_saved_keys(self.edge), WAIT_S, "the release's edge to drop the keys")
         self.wait_for_agents(*self.nodes)
         eventually(lambda: first.run("status", *self.site.client_flags()), WAIT_S, "a healthy cluster")
         self.check_answers()

@@ -71,7 +71,8 @@ def test_allow_from_needs_a_sidecar_and_status_names_instances_without_one(agent
     assert problems() == []
 
 
-def test_stored_login_rule_stops_the_upgrade_and_admits_nobody_after_a_restart(tmp_path, keys):
+def test_stored_login_rule_without_a_condition_admits_nobody(tmp_path, keys):
+    # No later release stores such a rule.
     with closing(Host("n1", tmp_path).install(source_of("0.11.0"))) as node:
         node.set_up("init")
         token_file = node.home / "operator.token"
@@ -80,21 +81,6 @@ def test_stored_login_rule_stops_the_upgrade_and_admits_nobody_after_a_restart(t
         node.run(*trust("ci", keys, "register:default", "read:{team}"), "--ttl=2h", *flags)
         token = log_in(node).json()["token"]
 
-        # The printed command works with the old release.
-        upgrade = ("upgrade", "--data-dir", str(node.data))
-        node.install(ROOT)
-        error = run_cli(*upgrade, code=1).stderr
-        assert "nothing has changed" in error
-        assert log_in(node, token).status == 200
-        [command] = re.findall(r"`discovery (issuers add .*?)`", error)
-        node.install(source_of("0.11.0"))
-        node.run(*shlex.split(command.replace("FILE", keys).replace("CLAIM=VALUE", "sub=*")), *flags)
-        [issuer] = node.request("GET", "issuers").json()["issuers"]
-        assert issuer["allow"] == ["register:default if sub=*", "read:{team}"]
-        assert issuer["ttl"] == 7200
-
-        # A container is replaced without a preflight check.
-        node.run(*trust("ci", keys, "register:default", "read:{team}"), *flags)
         node.close()
         node.install(ROOT).start().wait_ready()
         assert "register:default" in run_cli("issuers", "list", *flags).stdout
@@ -102,9 +88,11 @@ def test_stored_login_rule_stops_the_upgrade_and_admits_nobody_after_a_restart(t
         assert log_in(node, token).status == 403
         assert log_in(node, team="shop").json()["allow"] == ["read:shop"]
         [problem] = problems(*flags)
-        assert "discovery issuers add ci" in problem["remedy"]
 
-        run_cli(*trust("ci", keys, "register:default if sub=*"), *flags)
+        [command] = re.findall(r"`discovery (issuers add ci .*?)`", problem["remedy"])
+        run_cli(*shlex.split(command.replace("FILE", keys).replace("CLAIM=VALUE", "sub=*")), *flags)
         eventually(lambda: problems(*flags) == [])
-        run_cli(*upgrade)
+        [issuer] = node.request("GET", "issuers").json()["issuers"]
+        assert issuer["allow"] == ["register:default if sub=*", "read:{team}"]
+        assert issuer["ttl"] == 7200
         assert log_in(node, token).json()["allow"] == ["register:default"]

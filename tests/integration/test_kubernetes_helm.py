@@ -1,6 +1,5 @@
 """Installations and upgrades of the Helm chart on a real kube-apiserver, where no pod runs."""
 
-import json
 import subprocess
 
 import pytest
@@ -95,27 +94,13 @@ def admit(api, resource, namespace):
     return response.json()["spec"]
 
 
-def without_changed_settings(objects):
-    """Drop the settings in which the chart differs from that of the previous release."""
-    for each in objects:
-        if "settings" in each.get("data", {}):
-            settings = json.loads(each["data"]["settings"])
-            each["data"]["settings"] = {key: settings[key] for key in settings.keys() - {"pods"}}
-        if each["kind"] == "StatefulSet":
-            pod = each["spec"]["template"]["spec"]
-            changed = ("DISCOVERY_DNS_CLIENTS", "DISCOVERY_DNS_SERVICE_TTL")
-            for container in (*pod["initContainers"], *pod["containers"]):
-                container["env"] = [variable for variable in container["env"] if variable["name"] not in changed]
-    return objects
-
-
-def test_upgrade_with_the_values_of_the_previous_release_changes_only_settings(api, old_chart):
+def test_upgrade_with_the_values_of_the_previous_release_changes_no_object(api, old_chart):
     release = Release(api, old_chart, f"--set=clientNamespaces={{{api.namespace()}}}")
-    before = without_changed_settings(release.objects())
+    before = release.objects()
     release.upgrade()
-    assert without_changed_settings(release.objects()) == before
+    assert release.objects() == before
     release.upgrade(reuse="--reset-then-reuse-values")
-    assert without_changed_settings(release.objects()) == before
+    assert release.objects() == before
 
 
 def test_usual_values_can_be_added_to_the_previous_release(api, old_chart, tmp_path):

@@ -305,7 +305,7 @@ class Dns(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     workers: int = 1
     linger: int = 0
     ttl: int = 5
-    service_ttl: int | None = 1  # None comes only from a supervisor of the previous release, and means ttl
+    service_ttl: int = 1
     udp_max: int = 0
     max_answers: int = limits.DNS_ANSWERS_DEFAULT
     rate_limit: int = 200

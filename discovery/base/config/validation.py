@@ -335,7 +335,7 @@ def _check_ranges(config: Config, raw: RawConfig) -> None:
         ("dns.workers", config.dns.workers, 1, limits.DNS_WORKERS_MAX),
         ("dns.linger", config.dns.linger, 0, limits.DNS_LINGER_S_MAX),
         ("dns.ttl", config.dns.ttl, 0, limits.DNS_TTL_S_MAX),
-        ("dns.service_ttl", config.dns.service_ttl or 0, 0, limits.DNS_TTL_S_MAX),
+        ("dns.service_ttl", config.dns.service_ttl, 0, limits.DNS_TTL_S_MAX),
         ("dns.udp_max", config.dns.udp_max or limits.DNS_UDP_BYTES_DEFAULT, 512, limits.DNS_UDP_BYTES_MAX),
         ("dns.max_answers", config.dns.max_answers, 1, limits.DNS_ANSWERS_MAX),
         ("dns.rate_limit", config.dns.rate_limit, 0, limits.DNS_RATE_MAX),
@@ -348,7 +348,7 @@ def _check_ranges(config: Config, raw: RawConfig) -> None:
 
 def _check_service_ttl(config: Config, raw: RawConfig) -> None:
     """Only warn, because an error would stop the upgrade of a host that runs with these values."""
-    ttl, service_ttl = config.dns.ttl, config.dns.service_ttl or 0
+    ttl, service_ttl = config.dns.ttl, config.dns.service_ttl
     if "dns.service_ttl" in raw.origins and service_ttl > ttl:
         raw.warnings.append(f"dns.service_ttl is {service_ttl} s, but dns.ttl limits it to {ttl} s; raise dns.ttl too")
 
@@ -569,7 +569,8 @@ def _check_node_only_options(config: Config, raw: RawConfig) -> None:
 # Containers and enumerated values
 
 OVERLAY_ALONE: Final = (
-    f"is no longer supported without the container network. With version {feature_levels.FLOOR_RELEASE} installed, run "
+    "is no longer supported without the container network. "
+    f"With version {feature_levels.OVERLAY_ALONE_RELEASE} installed, run "
     "`discovery overlay add --container-network`, which lists the ports that close and asks. "
     "To close them without that list, set containers.private_projects = true"
 )

@@ -8,7 +8,6 @@ revisions have no gaps. A state without the keys of users always has that key.
 from collections.abc import Callable
 from typing import Final
 
-from discovery.base import feature_levels
 from discovery.base.model import KeyRecord
 from discovery.base.reserved_keys import catalog_names, core_keys, own_keys, sync_keys
 from discovery.base.reserved_keys.agents import stored_flags, stored_settings
@@ -38,9 +37,9 @@ def are_kept_off(state: Lookup) -> bool:
     return not stored_settings(state).edge_keys
 
 
-def awaits_default(state: Lookup, level: int) -> bool:
+def awaits_default(state: Lookup) -> bool:
     """Return whether ``edge_keys`` is on although no operator has chosen that, so that the leader will turn it off."""
-    if level < feature_levels.KEYS_OFF_EDGES or are_kept_off(state):
+    if are_kept_off(state):
         return False
     return not stored_flags(state)["edge_keys_chosen"]
 

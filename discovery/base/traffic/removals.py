@@ -25,12 +25,9 @@ def is_planned(reason: str, detail: str, planned: bool | None) -> bool:
 def queries(reason: str, detail: str, planned: bool | None) -> list[dict[str, str]]:
     """Return the queries of a deregistration, to try in order for as long as the server responds with 400.
 
-    A server may not know ``planned``, and an invalid detail must not keep the instance registered.
+    An invalid detail must not keep the instance registered, so the last query says nothing.
     """
-    cause = {name: value for name, value in (("reason", reason), ("detail", detail)) if value}
-    attempts = []
+    query = {name: value for name, value in (("reason", reason), ("detail", detail)) if value}
     if planned is not None:
-        attempts.append({**cause, "planned": str(planned).lower()})
-    if cause:
-        attempts.append(cause)
-    return [*attempts, {}]
+        query["planned"] = str(planned).lower()
+    return [query, {}] if query else [{}]

@@ -245,9 +245,7 @@ def _print_restored(response: Response, as_json: bool) -> None:
         f"the cluster is now at revision {body['revision']} of history {body['history']}"
     )
     output.warn_of_restored_tokens(body.get("tokens_to_review", ()))
-    if command is None:
-        output.warn("this server runs an earlier release, and has not saved the state that was replaced")
-    else:
+    if command is not None:
         click.echo(f"To return to the state that this has replaced, run:\n  {command}")
 
 

@@ -21,8 +21,7 @@ from discovery.cli.common.command import Command
 from discovery.cli.daemon import health_target
 from discovery.cli.daemon.upgrade_losses import Baseline, Losses
 from discovery.cli.setup import overlay_runner
-from discovery.cli.setup.errors import SetupError
-from discovery.supervisor import old_daemon, upgrade_status
+from discovery.supervisor import upgrade_status
 from discovery.supervisor.upgrade_status import Daemon, Progress
 
 POLL_INTERVAL_S: Final = 0.05
@@ -88,19 +87,11 @@ def _upgrade(directory: Path, deadline: float, report: Callable[[str], None]) ->
     """Upgrade, and return the progress before and after it, and the losses. Raises RegistryError if it fails."""
     daemon = _find_daemon(directory)
     baseline = Baseline(daemon, directory)
-    if baseline.closing_ports:
-        ports = printable(", ".join(baseline.closing_ports))
-        output.warn(
-            f"once a container's host is upgraded, programs on other hosts no longer reach these ports: {ports}"
-        )
-        output.hint(
-            "to keep one open, label it with discovery.port, or run `discovery overlay open SERVICE.PROJECT --to '*'`"
-        )
     before = upgrade_status.read(daemon)
     after = replace_processes(daemon, before, deadline, report)
     try:
         overlay_runner.upgrade(directory)
-    except (SetupError, OSError) as error:
+    except OSError as error:
         output.warn(f"the container process may keep its version: {error}; run `discovery overlay add` as root")
     return before, after, baseline.losses()
 
@@ -110,9 +101,8 @@ def replace_processes(daemon: Daemon, before: Progress, deadline: float, report:
 
     Raises:
         NotFound: the daemon has stopped.
-        RegistryError: the supervisor is too old, or has refused, failed or not finished in time.
+        RegistryError: the supervisor has refused, failed or not finished in time.
     """
-    old_daemon.refuse(daemon.directory)  # the preflight check does this too, but older supervisors hide its reason
     try:
         os.kill(daemon.supervisor, signal.SIGUSR2)
     except PermissionError as error:

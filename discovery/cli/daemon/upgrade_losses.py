@@ -1,21 +1,17 @@
 """Find out what a host has lost during ``discovery upgrade``, with requests that every release supports."""
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import quote
 
 import msgspec
 
-from discovery.base import feature_levels
 from discovery.base.errors import RegistryError, Unavailable
 from discovery.base.reserved_keys.agents import liveness_key
 from discovery.base.text import brief
-from discovery.base.traffic import projects
-from discovery.base.traffic.reach import CLUSTER_PORTS
 from discovery.cli.common.local_client import local_client
 from discovery.client.http import API, Client, Unreachable
-from discovery.supervisor import upgrade_status
 from discovery.supervisor.upgrade_status import Daemon
 
 NAMES_MAX: Final = 10
@@ -62,7 +58,6 @@ class _Instance(msgspec.Struct):
     id: str
     host: str = ""
     node: str = ""
-    meta: dict[str, str] = {}
 
 
 class _Instances(msgspec.Struct):
@@ -70,29 +65,13 @@ class _Instances(msgspec.Struct):
     revision: int
 
 
-def closing_ports(metas: Iterable[Mapping[str, str]], openings: Sequence[projects.Opening]) -> list[str]:
-    """Describe the ports of private containers that are exposed, but neither labeled nor published."""
-    found = set()
-    for meta in metas:
-        private = projects.from_meta(meta)
-        if private is not None and not private.is_open_to(projects.EVERY, openings):
-            exposed = set(filter(None, meta.get(CLUSTER_PORTS, "").split(",")))
-            found |= {f"{meta[projects.PROJECT]}:{port}" for port in exposed.difference(private.open_ports)}
-    return sorted(found)
-
-
 class Baseline:
-    """What a host has before its upgrade. The constructor asks the daemon; a failure never prevents the upgrade.
-
-    Attributes:
-        closing_ports: those of private containers that other hosts reach only under the previous release.
-    """
+    """What a host has before its upgrade. The constructor asks the daemon; a failure never prevents the upgrade."""
 
     def __init__(self, daemon: Daemon, data_dir: Path) -> None:
         self._daemon = daemon
         self._data_dir = data_dir
         self._failure = ""
-        self.closing_ports: list[str] = []
         try:
             with local_client(self._daemon, self._data_dir) as client:
                 self._read(client)
@@ -117,10 +96,6 @@ class Baseline:
         self._instances = {f"{each.namespace}/{each.service}/{each.id}" for each in own}
         self._agent_lease = self._read_agent_lease(client)
         self._sessions = self._read_sessions(client)
-        is_at_floor = feature_levels.is_at_floor(upgrade_status.read(self._daemon).version)
-        if is_at_floor and any(projects.PROJECT in each.meta for each in listing.instances):
-            openings = msgspec.convert(_get(client, f"{API}overlay").get("openings", ()), list[projects.Opening])
-            self.closing_ports = closing_ports((each.meta for each in listing.instances), openings)
 
     def _compare(self, client: Client) -> Losses:
         if not _get(client, f"{API}cluster")["leader"]:

@@ -27,7 +27,7 @@ Obstacle = Literal[
     "internal_network",
     "environment",
 ]
-ADOPT: Final = "discovery overlay add --container-network"  # for the previous release's overlay alone
+ADOPT: Final = "discovery overlay add --container-network"
 
 _OVERLAY: Final = "run `discovery overlay add`"
 _GUIDE: Final = "docs/guides/containers.md"

@@ -5,7 +5,6 @@ import signal
 from pathlib import Path
 from typing import Final
 
-from discovery.cli.common import output
 from discovery.cli.setup import programs, runners
 from discovery.cli.setup.layout import PUBLIC, Layout, delete, make_way, write, write_setting
 from discovery.cli.setup.runners import quote
@@ -16,10 +15,6 @@ UNIT: Final = runners.UNIT.with_name("discovery-overlay.service")
 UNIT_TEMPLATE: Final = Path(__file__).with_name(UNIT.name)
 PACKAGED_UNIT: Final = runners.PACKAGED_UNIT.with_name(UNIT.name)
 DROP_IN: Final = Path(f"{UNIT}.d/host.conf")
-_KEEPS_SOCKET: Final = (
-    "note: the daemon no longer needs the container engine's socket. "
-    "It loses that access when you run `systemctl restart discovery`, or at the next boot"
-)
 
 
 def directory_of(layout: Layout) -> Path:
@@ -83,24 +78,6 @@ def uninstall(layout: Layout) -> None:
 
 
 def upgrade(data_dir: Path) -> None:
-    """Make a running container process switch to the installed version. Raises OSError or SetupError."""
-    directory = data_dir / overlay_files.DIRECTORY
-    if os.geteuid() == 0 and _has_units_of_previous_release(directory):
-        # With only Podman, the old drop-in has an empty list, which would erase the group of the new one.
-        write(DROP_IN, DROP_IN.read_text("utf-8").replace("SupplementaryGroups=\n", ""), PUBLIC)
-        if UNIT.exists():  # the package replaces its own
-            write(UNIT, UNIT.read_text("utf-8").replace("Type=exec\n", "Type=notify\n"), PUBLIC)
-        has_podman = runners.PODMAN_DROP_IN.exists() and runners.PODMAN_SOCKET.exists()
-        runners.share_with_unit([runners.PODMAN_SOCKET] if has_podman else [], has_network=True)
-        programs.systemctl("try-restart", UNIT.name)  # a process keeps the groups of its start
-        Layout(Path(), data_dir).restart_marker.touch()
-        output.note(_KEEPS_SOCKET)
-    elif pid := lock.holder(directory):
+    """Make a running container process switch to the installed version. Raises OSError."""
+    if pid := lock.holder(data_dir / overlay_files.DIRECTORY):
         os.kill(pid, signal.SIGHUP)
-
-
-def _has_units_of_previous_release(directory: Path) -> bool:
-    """Return whether the overlay's unit serves a directory, and still shares the engines with the daemon's."""
-    if not DROP_IN.exists() or runners.OVERLAY_ENGINE_DROP_IN.exists():
-        return False
-    return f"BindPaths={quote(str(directory.absolute()))}\n" in DROP_IN.read_text("utf-8")

@@ -197,7 +197,6 @@ class WorkerConnection(asyncio.Protocol):
         """
         self._cancel_full_sync()
         if self._may_have_inherited:
-            self.send(frames.Overrides())  # or a worker of the previous release would drop its overrides
             self._put_overrides(self._hub.overrides or ())
         self.format = store_format
         can_resume = self._copy_complete and self.history == store.history

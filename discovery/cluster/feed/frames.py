@@ -81,7 +81,6 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag="hello"):
         bound: whether the worker has bound the DNS port. If so, it counts for ``X-Registry-Visible``.
         format: the highest copy format that the worker understands.
         view_format: the format of the copy that it has.
-        takes_overrides: always true. A node of the previous release sends no :class:`Overrides` without it.
     """
 
     worker: int
@@ -92,7 +91,6 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag="hello"):
     protocol: int = PROTOCOL
     format: int = 0
     view_format: int = 0
-    takes_overrides: bool = False
 
 
 class Ack(msgspec.Struct, frozen=True, array_like=True, tag="ack"):

@@ -30,11 +30,10 @@ class _Node(msgspec.Struct):
 
 
 class _Entry(NamedTuple):
-    """The locality of a node, its address if that identifies a host, and the release of its agent."""
+    """The locality of a node, and its address if that identifies a host."""
 
     locality: str = ""
     address: str = ""
-    release: str = ""
 
 
 class AgentDirectory:
@@ -77,10 +76,6 @@ class AgentDirectory:
         if entry is not None:
             return entry.locality
         return None if self._source.store.key(NODES + name) is None else ""
-
-    def release(self, name: str) -> str:
-        """Return the version that an agent runs, or an empty string."""
-        return self._entries.get(name, _Entry()).release
 
     def new_address(self, spec: Instance) -> str:
         """Return the address of an instance's host if the instance inherits it and has another one, or else ""."""
@@ -219,4 +214,4 @@ def _host(node: _Node | None) -> Host | None:
 
 def _entry(node: _Node) -> _Entry:
     identifies_host = node.role and is_label(node.name) and not is_loopback(node.address)
-    return _Entry(placement.from_consul(node.locality), node.address if identifies_host else "", node.version)
+    return _Entry(placement.from_consul(node.locality), node.address if identifies_host else "")

@@ -10,7 +10,6 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from discovery.base import feature_levels
 from discovery.base.command import Delete, Put, SetService
 from discovery.base.errors import Conflict
 from discovery.base.model import REPLICATED, Service, is_name
@@ -61,19 +60,6 @@ class Projects(NamedTuple):
                 if (service.is_in_project or service.is_apart) and is_name(namespace):
                     found.setdefault(namespace, {}).setdefault(service.name, {})[host.name] = service
         return found
-
-    def old_hosts(self) -> list[str]:
-        """Return the container hosts of the previous release. They register every project, and refuse no neighbor."""
-        names = (host.name for host in self._hosts() if host.network.has_private_projects)
-        return [name for name in names if feature_levels.is_at_floor(self.agents.release(name))]
-
-    def require_upgraded_hosts(self, action: str) -> None:
-        """Raise Conflict if a container host would not follow an action."""
-        if old := self.old_hosts():
-            raise Conflict(
-                f"cannot {action} while {brief(old)} runs {feature_levels.FLOOR_RELEASE}, whose containers would "
-                "not follow: upgrade it or, if it is gone, run `discovery members remove`"
-            )
 
     def roles(self, host: str) -> Roles:
         """Return what a host must know."""

@@ -59,8 +59,6 @@ class HostRoles(msgspec.Struct, frozen=True):
     def reported(self, services: Iterable[ContainerService]) -> Iterator[ContainerService]:
         """Yield services as the cluster gets them. Those of a project that is not this host's have no names."""
         for service in services:
-            if not self.cluster.is_enforced:  # a node of the previous release would refuse the field
-                service = replace(service, is_replicated=False)
             if (service.is_in_project or service.is_apart) and self._is_apart(service):
                 yield ContainerService(
                     service.namespace, service.name, is_apart=True, is_replicated=service.is_replicated

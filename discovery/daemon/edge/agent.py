@@ -151,7 +151,7 @@ class ClusterClient:
         self._announced_ca = ""
         self._bundle: trust.Bundle | None = None
         self._standing = Standing()
-        self._calls_version = ""  # of the node's copy; a node of the previous release names none
+        self._calls_version = ""  # of the node's copy; empty until a heartbeat's response has named it
         self._has_renewed = asyncio.Event()
 
     async def close(self) -> None:

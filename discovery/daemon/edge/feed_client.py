@@ -314,7 +314,7 @@ class FeedClient:
         if response.status in (200, 401) and response.headers.get("X-Registry-History") == self._replica.store.history:
             self._replica.token_required = await self._requires_token(response)
         await self._check_feed_response(response)
-        _check_level(int(response.headers.get(edge_frames.LEVEL_HEADER, feature_levels.BASE)))
+        _check_level(response)
         splitter, transit = frames.Splitter(), Transit()
         if (started_ms := response.headers.get(edge_frames.CLOCK_HEADER)) is not None:
             transit.delay_s(int(started_ms), headers_at)
@@ -388,20 +388,15 @@ class FeedClient:
 
     async def _load_snapshot(self) -> None:
         """Replace the replica's state with a snapshot from the current node."""
-        if self._refusals.get(self.url) is _OLD_CLUSTER:  # do not download its state again only to discard it
-            await self._check_cluster_level()
         async with self._get({}, TRANSFER_TIMEOUT_S) as response:
             await self._check_feed_response(response)
+            _check_level(response)
             self._check_snapshot(response)
             chunks = []
             async for data in response.content.iter_any():
                 chunks.append(data)
                 self._replica.note_receiving()
         # On a slow link, these requests would time out behind the snapshot. Now they can reuse its connection.
-        if edge_frames.LEVEL_HEADER in response.headers:
-            _check_level(int(response.headers[edge_frames.LEVEL_HEADER]))
-        else:  # the previous release and older ones state it only elsewhere
-            await self._check_cluster_level()
         await self._confirm_history(response.headers["X-Registry-History"])
         token_required = await self._requires_token(response)
         store = await asyncio.to_thread(edge_frames.unpack, chunks)
@@ -410,11 +405,6 @@ class FeedClient:
         logger.info("loaded a snapshot at revision %d, %d bytes", store.revision, sum(map(len, chunks)))
         self._replica.token_required = token_required
         self._replica.install(store)
-
-    async def _check_cluster_level(self) -> None:
-        async with self._get({}, READ_TIMEOUT_S, CLUSTER_PATH) as response:
-            await _check_response(response)
-            _check_level((await response.json())["level"])
 
     def _check_snapshot(self, response: aiohttp.ClientResponse) -> None:
         headers, own = response.headers, self._replica.store
@@ -520,8 +510,9 @@ class FeedClient:
             return describe_error(error)
 
 
-def _check_level(level: int) -> None:
+def _check_level(response: aiohttp.ClientResponse) -> None:
     """Raise FollowError if a node reports a level below the floor. An edge that has reached no node reports 0."""
+    level = int(response.headers.get(edge_frames.LEVEL_HEADER, feature_levels.BASE))
     if 0 < level < feature_levels.FLOOR:
         raise FollowError(feature_levels.refusal("the cluster"), _OLD_CLUSTER)
 

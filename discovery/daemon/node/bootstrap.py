@@ -26,7 +26,6 @@ from typing import Final
 
 import msgspec
 
-from discovery.base import feature_levels
 from discovery.base.access import host_tokens
 from discovery.base.command import Failure, Meta, Put, Stage, Switch, encode
 from discovery.base.conditions import Condition
@@ -330,8 +329,6 @@ class Bootstrap:
                 return
             if splitter.header != self._header:
                 raise CorruptData(f"{file} changed after it was verified")
-            if isinstance(command, Switch) and registry.level < feature_levels.UNDO:
-                command = msgspec.structs.replace(command, source="")
             await registry.write(command, actor=registry.node_id)
         logger.info("restored backup %s (%s)", file, describe(splitter.header))
         restored_tokens.report({}, registry.store)

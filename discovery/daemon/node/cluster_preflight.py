@@ -1,4 +1,4 @@
-"""The parts of an upgrade's preflight check that ask the running node or edge about its cluster."""
+"""The part of an upgrade's preflight check that asks the running edge about its cluster."""
 
 import logging
 import os
@@ -12,10 +12,7 @@ from discovery.base import feature_levels
 from discovery.base.config.schema import Config
 from discovery.base.credentials import LOCAL_TOKEN_FILE, client_tls
 from discovery.base.errors import ConfigError, RegistryError
-from discovery.base.reserved_keys.issuer_record import Issuer
-from discovery.base.text import printable
 from discovery.client.http import Client, Unreachable, path
-from discovery.daemon.node.empty_rules import login_condition
 from discovery.supervisor import upgrade_status
 from discovery.supervisor.sockets import dialable
 
@@ -27,7 +24,7 @@ _TIMEOUT_S: Final = 10.0
 def check_level(config: Config, http_addresses: Sequence[str]) -> None:
     """Raise ConfigError if the edge that listens on these addresses follows a cluster below the floor."""
     try:
-        level = _fetch(config, http_addresses, "cluster")["level"]
+        level = _read_cluster(config, http_addresses)["level"]
     except (RegistryError, Unreachable) as error:  # an edge that does not work may need the upgrade
         logger.warning("cannot check the cluster's version before the upgrade: %s", error)
         return
@@ -35,33 +32,16 @@ def check_level(config: Config, http_addresses: Sequence[str]) -> None:
         raise ConfigError(feature_levels.refusal("the cluster that this edge follows"))
 
 
-def check_login_rules(config: Config, http_addresses: Sequence[str]) -> None:
-    """Raise ConfigError if the node that listens on these addresses has a login rule that protects nothing."""
-    try:
-        views = _fetch(config, http_addresses, "issuers")["issuers"]
-    except (RegistryError, Unreachable) as error:  # a node that does not work may need the upgrade
-        logger.warning("cannot check the login rules before the upgrade: %s", error)
-        return
-    if condition := login_condition([_issuer(view) for view in views]):
-        raise ConfigError(printable(f"the cluster {condition.what}. First {condition.remedy}"))
-
-
-def _fetch(config: Config, http_addresses: Sequence[str], resource: str) -> Any:
+def _read_cluster(config: Config, http_addresses: Sequence[str]) -> Any:
     data_dir = Path(config.data_dir)
     scheme = urlsplit(upgrade_status.find(data_dir).http).scheme  # the new configuration may have another
     url = f"{scheme}://{dialable(http_addresses[0])}"
     token = client_tls.read_token(data_dir / LOCAL_TOKEN_FILE, "")
     with Client([url], token, _TIMEOUT_S, tls_context=lambda: _own_context(config)) as client:
-        response = client.get(path(resource))
+        response = client.get(path("cluster"))
     if not response.ok:
         raise Unreachable(f"the node responded with status {response.status}")
     return response.json()
-
-
-def _issuer(view: dict[str, Any]) -> Issuer:
-    allow = tuple(view["allow"])
-    ttl_ms = round(view["ttl"] * 1000)
-    return Issuer(view["name"], view["issuer"], view["audience"], allow, ttl_ms, keys_url=view["keys_url"] or "")
 
 
 def _own_context(config: Config) -> ssl.SSLContext:

@@ -6,7 +6,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery.base import feature_levels, limits
+from discovery.base import limits
 from discovery.base.command import Put
 from discovery.base.reserved_keys.agents import SETTINGS_KEY, stored_flags, stored_settings
 from discovery.cluster.registry.agent_directory import AgentDirectory
@@ -55,12 +55,11 @@ class ProjectKeeper(LeaderLoop):
     async def work(self) -> bool:
         """Write what is due. Raises RegistryError."""
         registry = self._registry
-        if not registry.store.history or registry.level < feature_levels.ACTIVE_HOSTS:
+        if not registry.store.history:
             return True
         projects = Projects(registry.store, AgentDirectory.of(registry))
         if not projects.is_enforced:
-            if not projects.old_hosts():
-                await self._write(adoption(projects))
+            await self._write(adoption(projects))
         elif time.monotonic() - self._swept_s >= SWEEP_INTERVAL_S:
             await self._write(sweep(projects, int(time.time())))
             self._swept_s = time.monotonic()

@@ -35,7 +35,7 @@ class SettingDefaults(LeaderLoop):
         if not store.history:  # a write would give a history to a cluster that still waits for its backup
             return True
         stored = stored_settings(store.key)
-        ends_edge_keys = edge_keys.awaits_default(store.key, self._registry.level)
+        ends_edge_keys = edge_keys.awaits_default(store.key)
         if stored.consul_ids == "agent" and not ends_edge_keys:
             return True
 

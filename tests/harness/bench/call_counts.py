@@ -121,7 +121,7 @@ def lowest(samples: list[Counter[str]]) -> dict[str, int]:
 async def _acknowledge(feed: str, is_synced: asyncio.Event) -> None:
     """Act as a DNS worker that serves every change at once."""
     reader, writer = await asyncio.open_unix_connection(feed)
-    writer.write(frames.encode(frames.Hello(0, os.getpid(), "", 0, False, format=frames.FORMAT, takes_overrides=True)))
+    writer.write(frames.encode(frames.Hello(0, os.getpid(), "", 0, False, format=frames.FORMAT)))
     splitter = frames.Splitter()
     with contextlib.closing(writer):
         while data := await reader.read(65_536):

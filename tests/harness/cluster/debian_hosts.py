@@ -293,7 +293,6 @@ class Host(Systemd):
     def install(self, release: str | None = None) -> None:
         """Install the working tree or a release on a host without the program, as docs/install.md says.
 
-        A release gets Debian's Python, as its own manual says.
         The commands take a while, so each process runs them once, and copies their result to further hosts.
         """
         if release in _installations:

@@ -12,6 +12,7 @@ import pkgutil
 import re
 import subprocess
 import sys
+import tempfile
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -21,7 +22,7 @@ import click
 
 import discovery
 from discovery.api import openapi
-from harness.cluster.releases import running_from, source_of
+from harness.cluster.debian_hosts import copy_source
 from harness.dev.tree import ROOT
 
 FOLDER: Final = ROOT / "tests/data/interfaces"
@@ -209,9 +210,11 @@ def describe() -> str:
 
 
 def record(version: str) -> str:
-    """Return what :func:`describe` returns in a release."""
-    command = [*running_from(source_of(version)), sys.executable, "-P", "-m", "harness.dev.interfaces"]
-    return subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout  # noqa: S603
+    """Return what :func:`describe` returns in a release. Only the release's own harness knows its modules."""
+    with tempfile.TemporaryDirectory() as folder:
+        copy_source(source := Path(folder, "source"), version)
+        command = ["env", f"PYTHONPATH={source}:{source}/tests", sys.executable, "-P", "-m", "harness.dev.interfaces"]
+        return subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout  # noqa: S603
 
 
 def frozen(version: str) -> dict[str, list[str]]:

@@ -247,7 +247,7 @@ async def test_feed_waits_for_the_default_after_the_restore_of_a_backup_without_
 
 
 @pytest.mark.parametrize("former", [b"{}", b'{"edge_keys":true,"check_targets":"instance"}'])
-async def test_former_default_ends_at_its_level_but_a_choice_during_the_upgrade_stays(site, former):
+async def test_former_default_ends_but_a_choice_stays(site, former):
     registry = site.registry
     default = SettingDefaults(registry)
 
@@ -256,18 +256,12 @@ async def test_former_default_ends_at_its_level_but_a_choice_during_the_upgrade_
         return [(await site.send("shared", "GET", f"/api/v1/{path}", None, level)).status for path in ("kv/a", "feed")]
 
     registry.apply(Put(SETTINGS_KEY, former))
-    registry.level = feature_levels.KEYS_OFF_EDGES - 1
     await site.set(consul_zone=True)
-    await default.work()
-    assert await statuses() == [404, 200]
-    registry.level = feature_levels.KEYS_OFF_EDGES
     assert await statuses() == [403, 503]
     await default.work()
     assert await statuses() == [403, 200]
 
-    registry.level = feature_levels.KEYS_OFF_EDGES - 1
     await site.set(edge_keys=True)
-    registry.level = feature_levels.KEYS_OFF_EDGES
     await default.work()
     assert await statuses() == [404, 200]
 

@@ -21,7 +21,7 @@ SOURCES = {
     ("metric",): interfaces.metrics,
 }
 LAST = list(RELEASES)[-1]
-REMOVED = set()
+REMOVED = {"request PUT /api/v1/agents/{}: network.container_services.has_volume"}
 """What this version has removed since then. The changelog gives the upgrade step for each."""
 members = cache(interfaces.members)
 

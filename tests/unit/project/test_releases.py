@@ -21,6 +21,7 @@ MAY_USE_OLD_LEVELS = (
     "discovery/cluster/store/",
     # The formats of commands, and the rules by which ``apply`` validates them.
     "discovery/base/command.py",
+    "discovery/base/reserved_keys/own_keys.py",
     "discovery/base/service_settings.py",
     "discovery/base/validation/",
     # Raft's formats, and the state before the first entry. Both start at ``BASE``.

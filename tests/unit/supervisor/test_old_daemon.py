@@ -1,6 +1,5 @@
-"""A daemon below the floor is refused by a new child, by ``discovery upgrade`` and by the Debian package."""
+"""A daemon below the floor is refused by a new child, by the preflight check and by the Debian package."""
 
-import os
 import runpy
 import shutil
 import subprocess
@@ -10,12 +9,11 @@ import pytest
 
 from discovery.base import feature_levels
 from discovery.base.errors import ConfigError
-from discovery.cli.daemon.upgrade import replace_processes
 from discovery.supervisor import old_daemon, upgrade_status
-from discovery.supervisor.upgrade_status import Daemon, Progress
+from discovery.supervisor.upgrade_status import Progress
 from harness.dev.tree import ROOT
 
-REFUSAL = feature_levels.refusal("the running daemon (version 0.10.0)")
+REFUSAL = feature_levels.refusal("the running daemon (version 0.11.0)")
 
 
 def write_progress(directory, version):
@@ -26,25 +24,16 @@ def test_only_a_supervisor_below_the_floor_is_refused(tmp_path):
     old_daemon.refuse(tmp_path)
     write_progress(tmp_path, feature_levels.FLOOR_RELEASE)
     old_daemon.refuse(tmp_path)
-    write_progress(tmp_path, "0.10.0")
+    write_progress(tmp_path, "0.11.0")
     with pytest.raises(ConfigError) as caught:
         old_daemon.refuse(tmp_path)
     assert caught.value.detail == REFUSAL
 
 
-def test_upgrade_does_not_signal_an_older_supervisor(tmp_path, monkeypatch):
-    signals = []
-    monkeypatch.setattr(os, "kill", lambda pid, number: signals.append(number))
-    write_progress(tmp_path, "0.10.0")
-    with pytest.raises(ConfigError):
-        replace_processes(Daemon(os.getpid(), tmp_path, 0), Progress("0.10.0"), 0.0, print)
-    assert signals == []
-
-
 @pytest.mark.skipif(not shutil.which("dpkg"), reason="needs dpkg")
 @pytest.mark.parametrize(
     ("release", "program", "is_refused"),
-    [("0.10.0", "discovery.node", True), ("0.10.0", "run", False), ("0.11.0", "discovery.node", False)],
+    [("0.11.0", "discovery.node", True), ("0.11.0", "run", False), ("0.12.0", "discovery.node", False)],
 )
 def test_package_stops_only_while_an_older_daemon_runs(tmp_path, release, program, is_refused):
     python = tmp_path / f"versions/{release}-0123abcd/bin/python"
@@ -84,4 +73,4 @@ def test_package_stops_on_a_host_with_the_overlay_alone(tmp_path, settings, is_r
     result = subprocess.run(["sh", "-c", script, "preinst", "upgrade"], capture_output=True, text=True, check=False)
 
     assert result.returncode == is_refused
-    assert ("`discovery overlay add --container-network`" in result.stderr) == is_refused
+    assert ("0.11.0 installed, run `discovery overlay add --container-network`" in result.stderr) == is_refused

@@ -157,17 +157,10 @@ def check_calls(facts: ClusterFacts) -> Iterator[Finding]:
 
 
 def check_projects(facts: ClusterFacts) -> Iterator[Finding]:
-    """Report what keeps private projects from working across hosts. Each of these may be deliberate."""
+    """Report what keeps private projects from working well across hosts. That may be deliberate."""
     fleet = obstacles.Fleet(facts.agents)
     if not fleet.has_private_projects:
         return
-    with_overlay = (host for host in fleet.callers if host.network.has_overlay)
-    if lacking := [host.name for host in with_overlay if not host.network.has_private_projects]:
-        what = (
-            f"has private projects, but not on {brief(lacking)}. "
-            "Callers there reach no private port, and the projects there are open to all containers"
-        )
-        yield Finding("advice", "", what, f"run `{obstacles.ADOPT}` on each of these hosts before you upgrade it")
     if facts.settings is not None and not facts.settings.get("service_addresses"):
         what = "has private projects without service addresses, so a caller can keep the address of a removed container"
         yield Finding("advice", "", what, "run `discovery settings --service-addresses`")

@@ -251,8 +251,6 @@ class Snapshot:
         for _, _, _, record, _ in self._services:
             if record is not None:
                 needed |= service_settings.levels(record.spec)
-        if any(intent.has_status_maintenance for intent in self._intents):
-            needed.add(feature_levels.CHECKED_FIRST)
         return max(needed)
 
     def _sections(self, ordered: bool, convert: Converter | None = None) -> dict[str, Iterable[Any]]:

@@ -118,7 +118,7 @@ def element_counts(table: str) -> dict[str, int]:
     """Return the packets of each element of a table's counting set, by its key in hexadecimal. Raises OSError."""
     selector = _CALLS_TABLE if table == CALLS_TABLE else _OWN_TABLE
     counts = {}
-    with contextlib.suppress(FileNotFoundError):  # the table is gone, or from the previous release
+    with contextlib.suppress(FileNotFoundError):  # the table is gone, or has no such set yet
         for element in _elements(_IP, selector, COUNTING_SETS[table].encode() + b"\0"):
             key = _nested(element, _ELEMENT_KEY, _DATA_VALUE)
             packets = _nested(element, _ELEMENT_EXPRESSION, _EXPRESSION_DATA, _COUNTER_PACKETS)

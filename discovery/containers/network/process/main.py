@@ -146,7 +146,7 @@ class Overlay:
             tasks.spawn("main", follower)
 
     def _saved_roles(self, directory: Path) -> SavedCopy[HostRoles]:
-        # Without a file, a host that has had a block comes from the previous release, and keeps what it serves.
+        # Without a file, a host that has had a block has data from before the roles, and keeps what it serves.
         unknown = HostRoles(Roles(is_enforced=not self._report.value.block))
         saved = SavedCopy(StateFile(directory / overlay_files.ROLES, unknown), "the roles of its projects")
         roles = replace(saved.value, host=self._settings.agent, environment=self._settings.environment)

@@ -41,7 +41,7 @@ def _has_node_ttl(ttl: str, config: Config) -> bool:
 
 
 def _has_service_ttl(ttls: dict[str, str], config: Config) -> bool:
-    own = min(ttl for ttl in (config.dns.ttl, config.dns.service_ttl) if ttl is not None)
+    own = min(config.dns.ttl, config.dns.service_ttl)
     return all(inputs.duration_ms(ttl) == own * 1000 for ttl in ttls.values())
 
 

@@ -128,8 +128,6 @@ def unfinished(actual: ActualState) -> ManagedSettings | None:
 
 def _target(wanted: ManagedSettings | None, actual: ActualState) -> ManagedSettings:
     """Return the settings that follow from all claims, once the owner's claim is ``wanted``."""
-    if any(claim.settings is None for claim in actual.other_claims):
-        return actual.settings.managed  # an earlier version owns them, and would undo any change
     claims = list(actual.other_claims)
     if wanted is not None:
         claims.append(Claim(wanted, actual.claim.create_revision if actual.claim else NEWEST_CLAIM, 0))

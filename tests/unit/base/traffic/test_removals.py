@@ -38,6 +38,7 @@ def test_clean_exit_codes_agree_with_the_text():
 
 def test_each_attempt_to_deregister_says_less():
     cause = {"reason": "drained", "detail": "bye"}
-    assert removals.queries("drained", "bye", False) == [cause | {"planned": "false"}, cause, {}]
+    assert removals.queries("drained", "bye", False) == [cause | {"planned": "false"}, {}]
     assert removals.queries("drained", "", None) == [{"reason": "drained"}, {}]
     assert removals.queries("", "", True) == [{"planned": "true"}, {}]
+    assert removals.queries("", "", None) == [{}]

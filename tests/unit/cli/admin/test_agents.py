@@ -22,7 +22,7 @@ CLUSTER = {"node": "n1", "leader": "n1", "term": 1, "revision": 9, "history": "h
 
 
 def agent(name, role="edge", status="alive", lag=0):
-    fields = {"address": "10.0.0.4", "version": "0.11.0", "last_contact_ms": 700}
+    fields = {"address": "10.0.0.4", "version": "0.12.0", "last_contact_ms": 700}
     return {"name": name, "role": role, "status": status, "lag_revisions": lag, **fields}
 
 
@@ -34,8 +34,8 @@ def test_members_lists_edges_with_their_lag(cli, server):
     server.respond_with((200, CLUSTER), (200, {"agents": AGENTS}))
     assert cli("members").stdout.partition("\n\n")[2].splitlines() == [
         "EDGE   ALIVE  ADDRESS   LAG  LAST CONTACT  VERSION",
-        "web-1  yes    10.0.0.4  3    700 ms ago    0.11.0",
-        "web-2  no     10.0.0.4  -    700 ms ago    0.11.0",
+        "web-1  yes    10.0.0.4  3    700 ms ago    0.12.0",
+        "web-2  no     10.0.0.4  -    700 ms ago    0.12.0",
     ]
     server.respond_with((200, CLUSTER), (200, {"agents": AGENTS}))
     assert json.loads(cli("members", "--json").stdout) == {"members": [MEMBER], "agents": AGENTS}

@@ -204,7 +204,7 @@ def test_status_names_a_server_that_is_too_old(cli, server, cluster_status):
     result = cli("status")
 
     assert result.exit_code == 1
-    assert "problem  n1 is older than 0.11.0" in result.stdout
+    assert "problem  n1 is older than 0.12.0" in result.stdout
     assert f"-> {REMEDY}" in result.stdout
 
 

@@ -31,9 +31,7 @@ def supervisor(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
 
 
 def report_losses(monkeypatch, losses):
-    monkeypatch.setattr(
-        "discovery.cli.daemon.upgrade.Baseline", lambda *_: SimpleNamespace(losses=lambda: losses, closing_ports=[])
-    )
+    monkeypatch.setattr("discovery.cli.daemon.upgrade.Baseline", lambda *_: SimpleNamespace(losses=lambda: losses))
 
 
 def upgrade(*more: str) -> Any:

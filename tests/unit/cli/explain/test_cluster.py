@@ -190,7 +190,7 @@ CASES: list[tuple[ClusterFacts, dict[str, str], dict[str, str]]] = [
         {},
         {"": f"level {feature_levels.FLOOR} because of n2; others support level {feature_levels.LEVEL}"},
     ),
-    (facts_with(member("n2", level=14)), {"n2": "is older than 0.11.0"}, {}),
+    (facts_with(member("n2", level=14)), {"n2": "is older than 0.12.0"}, {}),
     (facts_with(member("n2", level=14), n1=node("n1", {"conditions": [OLD_MEMBER]})), {"n1": "refuses n2"}, {}),
     (facts_with(member("n4")), {}, {"": "4 voters, which tolerate no more failures than 3"}),
     (facts_with(member("n4", role="learner")), {}, {"n4": "does not vote yet"}),
@@ -504,7 +504,7 @@ def test_node_that_is_down_in_maintenance_is_not_to_be_replaced():
 
 
 def test_edge_that_was_left_out_of_an_upgrade_is_advice():
-    [finding] = diagnose_with(agents=[edge("e1", version="0.11.0"), edge("e2", version="1")])
+    [finding] = diagnose_with(agents=[edge("e1", version="0.12.0"), edge("e2", version="1")])
 
     assert finding.kind == "advice"
     assert finding.what == "has edges whose version is not that of the nodes (1): e1"
@@ -512,10 +512,10 @@ def test_edge_that_was_left_out_of_an_upgrade_is_advice():
 
 @pytest.mark.parametrize("status", ["alive", "failed"])
 def test_edge_below_the_floor_is_a_problem_that_a_live_upgrade_does_not_solve(status):
-    [finding] = diagnose_with(agents=[edge("e1", version="0.10.0", status=status)])
+    [finding] = diagnose_with(agents=[edge("e1", version="0.11.0", status=status)])
 
     assert (finding.kind, finding.node) == ("problem", "e1")
-    assert "runs 0.10.0, which the nodes refuse" in finding.what
+    assert "runs 0.11.0, which the nodes refuse" in finding.what
     assert finding.remedy.startswith("stop it, install the nodes' version, and start it")
 
 
@@ -523,7 +523,7 @@ def test_nodes_of_the_previous_release_do_not_refuse_an_older_edge():
     members = (member(id, level=feature_levels.FLOOR) for id in ("n1", "n2", "n3"))
     facts = facts_with(*members, cluster={"level": feature_levels.FLOOR})
 
-    [finding] = diagnose(msgspec.structs.replace(facts, agents=[edge("e1", version="0.10.0")]))
+    [finding] = diagnose(msgspec.structs.replace(facts, agents=[edge("e1", version="0.11.0")]))
 
     assert finding.kind == "advice"
 
@@ -533,7 +533,7 @@ def test_edge_with_an_odd_version_does_not_break_the_diagnosis():
 
 
 def test_member_below_the_floor_gets_no_advice_for_a_rolling_upgrade():
-    findings = diagnose(facts_with(member("n2", level=14, version="0.10.0"), cluster={"level": 14}))
+    findings = diagnose(facts_with(member("n2", level=14, version="0.11.0"), cluster={"level": 14}))
 
     assert [finding.remedy for finding in findings] == [feature_levels.REMEDY]
 

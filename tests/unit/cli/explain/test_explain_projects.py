@@ -147,13 +147,12 @@ async def test_printed_command_allows_the_refused_call(site):
     assert (await site.explain("db.shop", "--from", "app.blog"))["call"]["may_call"] is True
 
 
-async def test_host_without_private_projects_is_named_by_explain_and_status(site):
+async def test_host_without_private_projects_is_named_by_explain(site):
     await site.add([HOSTS[0], adopted(2, has_private_projects=False)], DB)
 
     finding = (await site.explain("db.shop", "--from", "h2", code=1))["findings"][0]
 
     assert finding["remedy"] == "On h2, run: discovery overlay add --container-network"
-    assert any("private projects, but not on h2" in each["what"] for each in await site.status())
 
 
 async def test_status_names_the_hosts_that_only_register_their_containers(site):

@@ -261,16 +261,6 @@ async def test_upgrade_keeps_all_copies_until_each_service_is_confirmed(site):
     assert await about_shop(site) == []
 
 
-async def test_promotion_is_refused_while_a_container_host_runs_the_previous_release(two_databases):
-    old = with_services(3)
-    body = msgspec.json.encode({"address": old.address, "network": old.network, "version": "0.11.0"})
-    await two_databases.client.request("PUT", "/api/v1/agents/h3", body)
-
-    refusal = await two_databases.text("service", "promote", "db.shop", "--host", "h2", "--force", code=1)
-
-    assert "h3 runs 0.11.0" in refusal.stderr
-
-
 async def test_host_keeps_a_project_as_long_as_its_service_addresses_last(shop):
     await ask(shop, "h1", "db")
 

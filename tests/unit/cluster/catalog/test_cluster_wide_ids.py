@@ -2,7 +2,6 @@
 
 import pytest
 
-from discovery.base import feature_levels
 from discovery.base.command import Put
 from discovery.base.reserved_keys import catalog_names
 from discovery.base.reserved_keys.agents import (
@@ -133,11 +132,10 @@ async def test_only_agent_ids_can_be_chosen(client, registry):
 
 
 @pytest.mark.parametrize("is_chosen", [False, True])
-async def test_leader_stores_agent_ids_for_members_that_are_not_upgraded_yet(registry, is_chosen):
-    registry.level = feature_levels.FLOOR
+async def test_leader_stores_agent_ids_in_place_of_cluster_wide_ones(registry, is_chosen):
     registry.apply(Put(SETTINGS_KEY, ClusterSettings("cluster", consul_zone=True).encode(edge_keys_chosen=is_chosen)))
     await SettingDefaults(registry).work()
-    assert stored_settings(registry.store.key) == ClusterSettings("agent", consul_zone=True)
+    assert stored_settings(registry.store.key) == ClusterSettings("agent", consul_zone=True, edge_keys=is_chosen)
     assert stored_flags(registry.store.key)["edge_keys_chosen"] == is_chosen
     revision = registry.store.revision
     await SettingDefaults(registry).work()

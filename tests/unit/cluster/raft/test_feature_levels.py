@@ -270,7 +270,7 @@ def test_node_does_not_join_a_cluster_above_its_level(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("version", "expected"), [("0.1.0", True), ("0.9.0", True), ("0.10.3", True), ("0.11.0", False), ("1.0.0", False)]
+    ("version", "expected"), [("0.1.0", True), ("0.9.0", True), ("0.11.3", True), ("0.12.0", False), ("1.0.0", False)]
 )
 def test_versions_are_compared_with_the_floor_by_number(version, expected):
     assert feature_levels.is_below_floor(version) == expected

@@ -3,7 +3,7 @@
 import pytest
 
 from discovery.base import feature_levels
-from discovery.base.command import Put, Switch
+from discovery.base.command import SINCE, Put
 from discovery.base.errors import Conflict, NotApplied
 from discovery.base.feature_levels import BASE, FLOOR
 from discovery.cluster.raft.protocol.status import MemberStatus
@@ -11,7 +11,7 @@ from discovery.cluster.registry import readiness
 from harness.sim.scripted import ScriptedNode
 
 PUT = Put("key", b"value")
-OLD_MEMBER = MemberStatus("n2", "", "", "follower", False, None, None, level=FLOOR - 1, version="0.10.0")
+OLD_MEMBER = MemberStatus("n2", "", "", "follower", False, None, None, level=FLOOR - 1, version="0.11.0")
 
 
 def node_at(level: int, *members: MemberStatus) -> ScriptedNode:
@@ -42,7 +42,7 @@ def test_node_among_older_members_names_them_and_the_remedy():
     node = node_at(FLOOR - 1, OLD_MEMBER)
     with pytest.raises(NotApplied) as caught:
         node.finish(node.spawn(node.registry.write(PUT)))
-    assert "n2: 0.10.0" in caught.value.detail
+    assert "n2: 0.11.0" in caught.value.detail
     assert feature_levels.REMEDY in caught.value.detail
     assert caught.value.detail in [problem.detail for problem in node.registry.readiness()]
 
@@ -52,12 +52,13 @@ def test_older_member_is_reported_but_blocks_nothing_once_the_level_is_raised():
     node.finish(node.spawn(node.registry.write(PUT)))
     assert node.registry.readiness() == []
     (condition,) = readiness.conditions(node.status())
-    assert condition.what == "refuses n2, whose version 0.10.0 is older than 0.11.0"
+    assert condition.what == "refuses n2, whose version 0.11.0 is older than 0.12.0"
     assert condition.remedy == feature_levels.REMEDY
 
 
-def test_command_of_the_current_level_is_refused_at_the_floor():
+def test_command_of_the_current_level_is_refused_at_the_floor(monkeypatch):
+    monkeypatch.setitem(SINCE, Put, feature_levels.LEVEL)
     node = node_at(FLOOR)
     with pytest.raises(Conflict, match="needs feature level"):
-        node.finish(node.spawn(node.registry.write(Switch(1, 1, "h2", 1, 1, source="h"))))
+        node.finish(node.spawn(node.registry.write(PUT)))
     assert node.proposals == []

@@ -226,14 +226,12 @@ def test_dry_run_below_the_floor_uses_the_rules_of_the_floor():
     assert Store().refusal(batch, "", feature_levels.BASE) is None
 
 
-@pytest.mark.parametrize("level", [feature_levels.FLOOR, feature_levels.CHECKED_FIRST])
-def test_backup_needs_more_than_the_floor_only_for_data_of_a_later_level(new_log, level):
+@pytest.mark.parametrize("level", [feature_levels.SAME_PROCESS, feature_levels.FLOOR, feature_levels.LEVEL])
+def test_backup_without_data_of_a_later_level_needs_the_floor(new_log, level):
     log = new_log(level=level)
     spec = log.register().instance.spec
-    assert log.store.snapshot().level() == feature_levels.FLOOR
-
     log(commands.SetStatus(spec.namespace, spec.service, spec.id, "maintenance"))
-    assert log.store.snapshot().level() == level
+    assert log.store.snapshot().level() == feature_levels.FLOOR
 
 
 def test_larger_limits_apply_only_under_the_consul_prefix():

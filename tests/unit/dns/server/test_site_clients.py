@@ -37,4 +37,3 @@ def test_word_default_keeps_the_sites_clients_beside_listed_ones():
     with_default = set(clients.expand(["default", "192.0.2.0/24"], for_zones=True))
     assert with_default == {*FORWARD_CLIENTS, "100.64.0.0/10", "198.51.100.1", "192.0.2.0/24"}
     assert set(clients.expand(["default", "192.0.2.0/24"])) == with_default - {"100.64.0.0/10"}
-    assert clients.expand(FORWARD_CLIENTS) == clients.expand(["default"])  # an earlier supervisor spells it out
