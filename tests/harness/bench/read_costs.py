@@ -27,7 +27,7 @@ from discovery.api.dispatch import Dispatcher
 from discovery.base import limits
 from discovery.cluster.raft.driver import Driver
 from discovery.cluster.registry import readiness
-from discovery.integrations.eureka import listing
+from harness.api.mounted import if_mounted, is_mounted
 from harness.bench import call_counts
 
 OTHERS: Final = 100  # instances at first
@@ -112,7 +112,7 @@ SMALL_READS: Final = [
     "/api/v1/projects",
     "/api/v1/quotas",
     "/api/v1/settings",
-    "/api/v1/syncs",
+    *if_mounted("syncs", "/api/v1/syncs"),
     "/api/v1/tokens",
     "/api/v1/whoami",
     "/healthz",
@@ -151,12 +151,15 @@ SMALL_READS: Final = [
     "/v1/session/node/x",
     "/v1/status/leader",
     "/v1/status/peers",
-    "/eureka/apps/WEB",
-    "/eureka/apps/WEB/a",
-    "/eureka/apps/delta",
-    "/eureka/instances/changing",
-    "/eureka/svips/web",
-    "/eureka/vips/web",
+    *if_mounted(
+        "eureka",
+        "/eureka/apps/WEB",
+        "/eureka/apps/WEB/a",
+        "/eureka/apps/delta",
+        "/eureka/instances/changing",
+        "/eureka/svips/web",
+        "/eureka/vips/web",
+    ),
     # These come last, because they grow with the routes that were used.
     "/metrics",
     "/v1/agent/metrics",
@@ -164,12 +167,13 @@ SMALL_READS: Final = [
 UNMEASURED: Final = {
     "snapshot": "returns everything",
     "feed": "returns everything",
-    **dict.fromkeys(("consul_snapshot", "consul_catalog_nodes", "eureka_apps"), "returns everything"),
+    **dict.fromkeys(("consul_snapshot", "consul_catalog_nodes"), "returns everything"),
+    **dict.fromkeys(if_mounted("eureka", "eureka_apps"), "returns everything"),
     "consul_traefik": "needs a container host, and returns all containers with Traefik labels",
     "consul_acl_token_self": "reads one token",
     "consul_session_info": "reads one key",
     "consul_coordinate_node": "always responds with 404",
-    **dict.fromkeys(("identity", "join_ca"), "needs a CA, and reads no instances"),
+    **dict.fromkeys((*if_mounted("envoy", "identity"), "join_ca"), "needs a CA, and reads no instances"),
     **dict.fromkeys(("openapi", "docs", "docs_css", "docs_js", "ui", "ui_file", "front"), "is static"),
 }
 """The routes with a GET that have no small read, and why."""
@@ -276,12 +280,12 @@ async def _counts(folder: str) -> dict[str, list[dict[str, int]]]:
 def main() -> None:
     """Print the lines of each function in the small and in the large registry, by path."""
     low_limits = mock.patch.multiple(limits, SURVEY_SERVICES_MAX=10, EVENTS_MAX=50)  # both sizes reach them
-    short_delta = mock.patch.object(listing, "DELTA_S", 0)  # so that it has only the last change
+    short_delta = mock.patch("discovery.integrations.eureka.listing.DELTA_S", 0)  # so that it has only the last change
     with (
         tempfile.TemporaryDirectory() as folder,
         mock.patch.multiple(os, fsync=int, fdatasync=int),
         low_limits,
-        short_delta,
+        short_delta if is_mounted("eureka") else contextlib.nullcontext(),
         mock.patch.object(limits, "READ_TURN_S_MAX", 60),  # on a slow host, a read would pause more often
         mock.patch.object(readiness, "CACHE_S", 0),  # otherwise only a slow read would pay for a new status
     ):

@@ -37,14 +37,6 @@ async def test_consul_client_leaves_the_replica_on_the_balancers_host_alone(clie
         assert await addresses(client) == ["192.0.2.100"]
 
 
-async def test_eureka_client_cannot_register_its_loopback_address(outside):
-    instance = {"instanceId": "web-0", "app": "WEB", "hostName": "localhost", "ipAddr": "127.0.0.1", "status": "UP"}
-    instance["dataCenterInfo"] = {"name": "MyOwn"}
-    response = await outside.request("POST", "/eureka/apps/WEB", {"instance": instance})
-    assert response.status == 400
-    assert b"external URL" in response.body
-
-
 async def test_client_of_an_untrusted_edge_must_state_its_address(registry):
     target = "/api/v1/namespaces/default/services/web/instances/web-0"
     async with serving(registry, "register", balancers=BALANCERS) as client:

@@ -131,11 +131,10 @@ async def test_heartbeat_for_an_id_that_another_host_has_taken_is_a_conflict(edg
     assert response.json["conflict"] == [["default", "web", "c1"]]
 
 
-async def test_rule_gives_no_identity_key_or_consul_service(edge):
+async def test_rule_gives_no_key_or_consul_service(edge):
     edge.join("register:containers:*")
     headers = {"Authorization": f"Bearer {edge.token}"}
 
-    assert (await edge.send("GET", "namespaces/default/services/web/identity")).status == 403
     assert (await edge.send("PUT", "kv/a", b"1")).status == 403
     assert (await edge.api.request("PUT", "/v1/agent/service/register", {"Name": "web"}, headers)).status == 403
 

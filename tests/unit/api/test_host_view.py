@@ -39,6 +39,7 @@ from discovery.host.agent.service import LocalServices
 from discovery.host.checks.runner import Backend, Runner
 from harness.api.agent import Agent
 from harness.api.interfaces import offered
+from harness.api.mounted import if_mounted
 from harness.api.server import serving
 from harness.waiting import until
 
@@ -219,6 +220,7 @@ async def heal(agent: Agent, *addresses: str) -> None:
     assert agent.undelivered() == []
 
 
+APIS = ["native", "consul", *if_mounted("eureka", "eureka")]
 STARTS = {
     "native": ("PUT", WEB, NATIVE),
     "consul": ("PUT", REGISTER, CONSUL),
@@ -232,18 +234,7 @@ STOPS = {
 MAINTENANCE = "/v1/agent/service/maintenance/web?enable="
 
 
-async def test_eureka_client_behind_a_local_proxy_does_not_get_the_view(agent: Agent) -> None:
-    agent.cut()
-    await agent.client.request(*STARTS["eureka"])
-
-    local = await agent.client.request("GET", "/eureka/apps/WEB", None, {"X-Forwarded-For": OWN})
-    remote = await agent.client.request("GET", "/eureka/apps/WEB", None, {"X-Forwarded-For": "10.0.0.9"})
-
-    assert local.status == 200
-    assert remote.status == 404
-
-
-@pytest.mark.parametrize(("api", "status"), [("native", 504), ("consul", 200), ("eureka", 504)])
+@pytest.mark.parametrize(("api", "status"), [("native", 504), ("consul", 200), *if_mounted("eureka", ("eureka", 504))])
 async def test_declared_service_serves_its_host_and_later_the_cluster(agent: Agent, api: str, status: int) -> None:
     agent.cut()
 
@@ -256,7 +247,7 @@ async def test_declared_service_serves_its_host_and_later_the_cluster(agent: Age
     await heal(agent, OWN)
 
 
-@pytest.mark.parametrize("api", STARTS)
+@pytest.mark.parametrize("api", APIS)
 @pytest.mark.parametrize("ends_running", [False, True])
 async def test_declared_restarts_end_in_the_last_state(agent: Agent, api: str, ends_running: bool) -> None:
     await agent.client.request(*STARTS[api])
@@ -279,8 +270,7 @@ async def test_declared_restarts_end_in_the_last_state(agent: Agent, api: str, e
     ("api", "change"),
     [
         ("native", STOPS["native"]),
-        ("eureka", STOPS["eureka"]),
-        ("eureka", ("POST", "/eureka/apps/WEB", eureka("DOWN"))),
+        *if_mounted("eureka", ("eureka", STOPS["eureka"]), ("eureka", ("POST", "/eureka/apps/WEB", eureka("DOWN")))),
         ("consul", ("PUT", MAINTENANCE + "true")),
     ],
 )
@@ -333,7 +323,7 @@ async def test_declared_clean_stop_is_no_loss(agent: Agent, tmp_path: Path, repo
     assert sum(loss.count for _, loss in agent.registry.store.services_with_losses() if loss) == losses
 
 
-@pytest.mark.parametrize("api", ["native", "eureka"])
+@pytest.mark.parametrize("api", ["native", *if_mounted("eureka", "eureka")])
 async def test_clean_stop_is_no_loss_if_its_client_repeats_it_before_the_delivery(agent: Agent, api: str) -> None:
     await agent.client.request(*STARTS[api])
     agent.cut()
@@ -499,7 +489,7 @@ async def test_declared_containers_follow_their_tracker(agent: Agent) -> None:
         tasks.close()
 
 
-@pytest.mark.parametrize("api", STARTS)
+@pytest.mark.parametrize("api", APIS)
 async def test_maintenance_of_the_host_covers_a_declared_instance(agent: Agent, api: str) -> None:
     agent.registry.apply(SetHostMaintenance("n1", True))
     agent.cut()
@@ -601,7 +591,7 @@ async def test_declared_status_yields_to_later_ones_that_cancel_out(agent: Agent
     await heal(agent, OWN)
 
 
-@pytest.mark.parametrize("api", STARTS)
+@pytest.mark.parametrize("api", APIS)
 @pytest.mark.parametrize(("reason", "addresses"), [("deregistered", []), ("check_failed", [OWN])])
 async def test_declared_restart_yields_only_to_a_deregistration(
     agent: Agent, api: str, reason: Any, addresses: list[str]
@@ -616,9 +606,7 @@ async def test_declared_restart_yields_only_to_a_deregistration(
     await heal(agent, *addresses)
 
 
-@pytest.mark.parametrize(
-    ("api", "step"), [*((api, "send_due") for api in STARTS), ("consul", "send_removals")], ids=str
-)
+@pytest.mark.parametrize(("api", "step"), [*((api, "send_due") for api in APIS), ("consul", "send_removals")], ids=str)
 async def test_declared_restart_survives_a_lost_receipt(agent: Agent, api: str, step: str, monkeypatch: Any) -> None:
     await agent.client.request(*STARTS[api])
     agent.cut()
@@ -663,8 +651,8 @@ async def test_stop_counts_although_no_more_starts_do(agent: Agent, monkeypatch:
 @pytest.mark.parametrize(
     ("earlier", "write", "shown"),
     [
-        *((None, STARTS[api], "ready") for api in STARTS),
-        *((STARTS[api], STOPS[api], None) for api in STARTS),
+        *((None, STARTS[api], "ready") for api in APIS),
+        *((STARTS[api], STOPS[api], None) for api in APIS),
         (STARTS["consul"], ("PUT", "/v1/agent/check/fail/service:web"), "not_ready"),
         (("PUT", REGISTER, CONSUL | {"Check": {"TTL": "1h"}}), ("PUT", "/v1/agent/check/pass/service:web"), "ready"),
     ],
@@ -1014,7 +1002,7 @@ async def test_unchanged_or_refused_service_file_is_not_declared(agent: Agent, d
     assert agent.undelivered() == []
 
 
-@pytest.mark.parametrize("api", STARTS)
+@pytest.mark.parametrize("api", APIS)
 @pytest.mark.parametrize("is_overruled", [False, True])
 async def test_restart_after_a_lost_response(agent: Agent, api: str, is_overruled: bool, monkeypatch: Any) -> None:
     await agent.client.request(*STARTS[api])
@@ -1039,7 +1027,7 @@ async def test_restart_after_a_lost_response(agent: Agent, api: str, is_overrule
         await heal(agent, OWN)
 
 
-@pytest.mark.parametrize(("api", "names_lease"), [*((api, False) for api in STARTS), ("native", True)])
+@pytest.mark.parametrize(("api", "names_lease"), [*((api, False) for api in APIS), ("native", True)])
 async def test_drain_of_a_lost_instance_ends_with_its_process(agent: Agent, api: str, names_lease: bool) -> None:
     await agent.client.request(*STARTS[api])
     lease = agent.registry.store.instance("default", "web", "web").lease
@@ -1058,7 +1046,7 @@ async def test_drain_of_a_lost_instance_ends_with_its_process(agent: Agent, api:
     assert agent.status("web") == ("draining" if names_lease else "ready")
 
 
-@pytest.mark.parametrize("api", STARTS)
+@pytest.mark.parametrize("api", APIS)
 @pytest.mark.parametrize(("hold", "offered_addresses"), [("drain", [OWN]), ("host_drain", [OWN]), ("maintenance", [])])
 async def test_restart_ends_only_a_drain_in_the_view(agent: Agent, api: str, hold: str, offered_addresses: Any) -> None:
     await agent.client.request(*STARTS[api])
@@ -1132,7 +1120,7 @@ async def test_consul_registration_outlasts_a_reboot(agent: Agent, tmp_path: Pat
     assert booted.status("checked") == "not_ready"
 
 
-@pytest.mark.parametrize("api", STARTS)
+@pytest.mark.parametrize("api", APIS)
 @pytest.mark.parametrize("is_in_backup", [False, True])
 async def test_declared_registration_outlasts_a_restore(agent: Agent, api: str, is_in_backup: bool) -> None:
     if is_in_backup:
@@ -1147,7 +1135,7 @@ async def test_declared_registration_outlasts_a_restore(agent: Agent, api: str, 
     await heal(agent, OWN)
 
 
-@pytest.mark.parametrize("api", STARTS)
+@pytest.mark.parametrize("api", APIS)
 async def test_declared_stop_outlasts_a_restore(agent: Agent, api: str) -> None:
     await agent.client.request(*STARTS[api])
     backup = await agent.backup()
@@ -1245,7 +1233,7 @@ async def test_declared_instance_is_explained_as_undelivered_until_the_cluster_h
     assert await cause() == ""
 
 
-@pytest.mark.parametrize("api", STARTS)
+@pytest.mark.parametrize("api", APIS)
 async def test_declaration_over_the_quota_is_reported_until_there_is_room(agent: Agent, api: str, monkeypatch) -> None:
     agent.cut()
     await agent.client.request(*STARTS[api])

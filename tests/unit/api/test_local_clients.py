@@ -133,21 +133,6 @@ async def test_lease_returns_if_its_expiry_is_the_first_thing_that_a_paused_agen
     assert agent.status("db") == "ready"
 
 
-async def test_agent_that_is_cut_off_right_after_a_restore_refuses_eureka_deltas(agent: Agent) -> None:
-    backup = (await agent.client.request("GET", "/api/v1/snapshot")).body
-    await register_lease(agent)
-    assert await agent.put("/api/v1/snapshot?force=true", backup) == 200
-    agent.host.replaced()
-    assert agent.host.view.has_news
-    await agent.run_for(2)
-    assert agent.status("db") == "ready"
-    await until(lambda: not agent.host.view.edition)
-
-    agent.cut()
-
-    assert (await agent.client.request("GET", "/eureka/apps/delta")).status == 503
-
-
 async def test_restore_during_a_pause_does_not_vouch_for_a_lease(agent: Agent) -> None:
     backup = (await agent.client.request("GET", "/api/v1/snapshot")).body
     await register_lease(agent)

@@ -17,6 +17,7 @@ from discovery.base.command import Put
 from discovery.base.credentials import tokens
 from discovery.base.model import Port
 from harness.api.cluster_wide_ids import store_service
+from harness.api.mounted import if_mounted
 from harness.api.server import serving
 from harness.waiting import until
 
@@ -30,7 +31,7 @@ FORMATTERS = {  # the function that each read calls once per instance
     "/api/v1/instances?limit=1{:03}": "api.schema.views.instance",
     "/api/v1/events?limit=3{:02}": "api.schema.views.event",
     "/api/v1/sd/prometheus?index={}": "api.handlers.prometheus_targets._labels",
-    f"{ENVOY}?{{}}": "api.envoy.endpoints.resources._endpoint",
+    **dict(if_mounted("envoy", (f"{ENVOY}?{{}}", "integrations.envoy.endpoints.resources._endpoint"))),
     f"{HEALTH}?passing&near={{}}": "cluster.catalog.reader.CatalogReader._entry",
     "/v1/health/state/any?near={}": "cluster.catalog.reader.CatalogReader._entry",
     "/v1/catalog/service/web?near={}": "cluster.catalog.reader.CatalogReader._entry",
@@ -148,7 +149,7 @@ async def test_work_per_iteration_does_not_grow_with_distinct_reads(
     assert 0 < max(calls.values()) <= INSTANCES
 
 
-@pytest.mark.parametrize("path", [NATIVE, HEALTH, ENVOY])
+@pytest.mark.parametrize("path", [NATIVE, HEALTH, *if_mounted("envoy", ENVOY)])
 async def test_burst_of_reads_is_parsed_over_several_iterations(
     client: Any, registry: Any, connect: Any, path: str
 ) -> None:
@@ -347,7 +348,7 @@ async def closed(registry: Any) -> AsyncIterator[tuple[Any, str, str]]:
         yield client, f"Authorization: Bearer {OPERATOR}", f"Authorization: Bearer {created.json['token']}"
 
 
-@pytest.mark.parametrize("path", [HEALTH, "/api/v1/instances", "/api/v1/sd/prometheus", ENVOY])
+@pytest.mark.parametrize("path", [HEALTH, "/api/v1/instances", "/api/v1/sd/prometheus", *if_mounted("envoy", ENVOY)])
 async def test_queued_reads_are_not_shared_across_tokens(closed: Any, connect: Any, path: str) -> None:
     client, *headers = closed
     readers = await connect(client, 2)
@@ -399,7 +400,7 @@ async def test_queued_read_gives_up_its_connection_to_a_heartbeat(
     assert [status for status, _ in await responses(readers)] == [200, 200, 503]
 
 
-@pytest.mark.parametrize("path", [NATIVE, HEALTH, ENVOY, "/v1/kv/?recurse", "/api/v1/watch"])
+@pytest.mark.parametrize("path", [NATIVE, HEALTH, *if_mounted("envoy", ENVOY), "/v1/kv/?recurse", "/api/v1/watch"])
 async def test_read_queued_too_long_gets_503_with_retry_after(
     client: Any, connect: Any, monkeypatch: pytest.MonkeyPatch, path: str
 ) -> None:

@@ -11,12 +11,13 @@ from discovery.client import AsyncClient
 from discovery.client.instance import Instance
 from discovery.client.service_state import ServiceSettings, ServiceState
 from discovery.cluster.registry.agent_directory import AgentDirectory
+from harness.api.mounted import if_mounted
 from harness.api.reads import SERVICE, consul_passing, describe, envoy_healthy, eureka, get, prepared_query, selection
 from harness.fakes.container_hosts import DOCKER, container, host
 
 BOTH = ["10.210.1.2", "10.210.2.2"]
 REACHABLE = ["10.210.2.2"]
-READS = [consul_passing, prepared_query, eureka, selection, envoy_healthy]
+READS = [consul_passing, prepared_query, selection, *if_mounted("eureka", eureka), *if_mounted("envoy", envoy_healthy)]
 
 
 def caller(*silent_peers):
@@ -67,23 +68,6 @@ async def test_silent_peer_ends_a_blocking_consul_query(client):
     waiting = asyncio.create_task(get(h3, f"/v1/health/service/web?passing&index={index}"))
     await describe(client, caller("h1"))
     assert len(await asyncio.wait_for(waiting, 30)) == 1
-
-
-@pytest.mark.parametrize("delta_s", [0, 180])
-async def test_eureka_delta_removes_and_restores_a_container_on_a_silent_peer(client, monkeypatch, delta_s):
-    monkeypatch.setattr("discovery.integrations.eureka.listing.DELTA_S", delta_s)
-    h3 = client.remote("10.0.0.3")
-
-    async def delta():
-        body = (await get(h3, "/eureka/apps/delta"))["applications"]
-        actions = [each["actionType"] for each in body["application"][0]["instance"] if each["instanceId"] == "a"]
-        return actions, body["apps__hashcode"]
-
-    await get(h3, "/eureka/apps")
-    await describe(client, caller("h1"))
-    assert await delta() == (["DELETED"], "UP_1_")
-    await describe(client, caller())
-    assert await delta() == (["ADDED"], "UP_2_")
 
 
 def selected(result):

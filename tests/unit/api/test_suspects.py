@@ -1,7 +1,6 @@
 """DNS and every other interface that chooses instances leave out the same suspects, and lists stay complete."""
 
 import asyncio
-from collections import Counter
 from functools import partial
 
 import pytest
@@ -14,8 +13,8 @@ from discovery.cli.admin.cluster import edge_table
 from discovery.cli.explain.collect import Collector
 from discovery.cli.explain.diagnosis import diagnose
 from discovery.client import AsyncClient, http
-from discovery.integrations.envoy.endpoints import assignment
-from discovery.integrations.eureka import listing
+from harness.api.mounted import is_mounted
+from harness.api.reads import eureka
 from harness.fakes.dns_selection import selected_groups
 from harness.waiting import until
 
@@ -39,7 +38,8 @@ def mark(registry, *hosts, is_suspect=True):
 @pytest.fixture(autouse=True)
 async def four_hosts(client, registry, agent_scope, monkeypatch):
     """Run one instance on each host, and use the caches of large services."""
-    monkeypatch.setattr(assignment, "CACHED_INSTANCES_MIN", 0)
+    if is_mounted("envoy"):
+        monkeypatch.setattr("discovery.integrations.envoy.endpoints.assignment.CACHED_INSTANCES_MIN", 0)
     monkeypatch.setattr(candidate_cache, "INSTANCES_MIN", 0)
     for number in ALL:
         await client.request("PUT", f"/api/v1/agents/h{number}", {"address": f"10.0.0.{number}"})
@@ -83,20 +83,22 @@ def dns(store):
 async def chosen_over_http(client):
     selection = await get(client, f"{SERVICE}/selection")
     query = await get(client, "/v1/query/web/execute")
-    eureka = await get(client, "/eureka/apps/WEB")
     async with AsyncClient(f"http://127.0.0.1:{client.port}") as python:
         selected = await python.select("web")
         cached = (await python.watch("web")).select()
-    return {
+    found = {
         "selection": numbers(each["id"] for each in selection["groups"][0]["instances"]),
         "Consul": await consul(client),
         "prepared query": numbers(each["Service"]["Address"] for each in query["Nodes"]),
-        "Eureka": numbers(each["ipAddr"] for each in eureka["application"]["instance"]),
-        "Envoy": await envoy(client),
-        "gRPC": await envoy(client, "_proxyless.web.default"),
         "Python": numbers(each.id for each in selected.groups[0].instances),
         "Python's cache": numbers(each.id for each in cached.groups[0].instances),
     }
+    if is_mounted("eureka"):
+        found["Eureka"] = numbers(await eureka(client))
+    if is_mounted("envoy"):
+        found["Envoy"] = await envoy(client)
+        found["gRPC"] = await envoy(client, "_proxyless.web.default")
+    return found
 
 
 async def expect(client, registry, expected):
@@ -130,15 +132,6 @@ async def test_all_interfaces_respect_min_healthy_and_its_default(client, regist
     await expect(client, registry, ALL)
 
 
-async def test_envoy_does_not_spill_to_a_standby(client, registry):
-    register(registry, 3, status="not_ready")
-    register(registry, 4, priority=1)
-    mark(registry, 1)
-    assert await envoy(client) == {2}
-    register(registry, 2, status="not_ready")
-    assert await envoy(client) == {1}
-
-
 @pytest.mark.parametrize("query", ["tag=v2", "filter=v2+in+Service.Tags"])
 async def test_consul_filter_keeps_its_only_match(client, registry, query):
     register(registry, 1, tags=("v2",))
@@ -155,7 +148,6 @@ async def test_lists_stay_complete_and_show_the_mark(client, registry):
     assert [row.split()[1] for row in edge_table(agents)[0].splitlines()] == ["ALIVE", "suspect", "yes", "yes", "yes"]
     assert await consul(client, "/v1/health/service/web") == ALL
     assert len(await get(client, "/api/v1/sd/prometheus")) == 4
-    assert (await get(client, "/eureka/apps/WEB/i1"))["instance"]["status"] == "UP"
 
 
 async def test_registration_cannot_set_the_mark(client):
@@ -187,21 +179,6 @@ async def test_python_cache_follows_the_mark(client, registry):
         assert cache.pick(exclude=cache.instances()[1:]).id == "i1"
         mark(registry, 1, is_suspect=False)
         await until(lambda: len(cache.select().groups[0].instances) == 4)
-
-
-async def test_eureka_delta_has_a_suspect_that_another_mark_brings_back(client, registry, monkeypatch):
-    monkeypatch.setattr(listing, "DELTA_S", 0)
-    mark(registry, 1, 2)
-    hiding = (await get(client, "/eureka/apps/delta"))["applications"]
-    mark(registry, 3)
-    serving = (await get(client, "/eureka/apps/delta"))["applications"]
-
-    assert hiding["apps__hashcode"] == "UP_2_"
-    assert numbers(
-        each["ipAddr"] for each in hiding["application"][0]["instance"] if each["actionType"] == "DELETED"
-    ) == {1, 2}
-    assert serving["apps__hashcode"] == "UP_4_"
-    assert Counter(each["actionType"] for each in serving["application"][0]["instance"]) == {"ADDED": 3}
 
 
 def get_without_dns(api, path):

@@ -6,6 +6,7 @@ import pytest
 
 from discovery.base.command import PutToken
 from discovery.base.credentials import tokens
+from harness.api.mounted import if_mounted
 from harness.api.registry import MemoryRegistry
 from harness.api.server import serving
 
@@ -37,7 +38,7 @@ def eureka(meta):
     return "POST", "/eureka/apps/WEB", {"instance": EUREKA | {"dataCenterInfo": {"name": "MyOwn"}, "metadata": meta}}
 
 
-APIS = [native, batch, consul_agent, consul_catalog, eureka]
+APIS = [native, batch, consul_agent, consul_catalog, *if_mounted("eureka", eureka)]
 
 
 class Cluster:
@@ -100,13 +101,6 @@ async def test_response_can_be_put_back_with_the_same_addresses(cluster):
 
     assert (await cluster.send("register:default", "PUT", WEB, view | {"weight": 3})).status == 200
     assert (await cluster.send("register:default", "PUT", WEB, view | {"addresses": ["10.0.0.8"]})).status == 403
-
-
-async def test_eureka_client_cannot_add_the_keys_later(cluster):
-    await cluster.send("register:default", *eureka({}))
-
-    path = "/eureka/apps/WEB/a/metadata?container.cluster_address=10.210.1.2"
-    assert (await cluster.send("register:default", "PUT", path)).status == 403
 
 
 @pytest.mark.parametrize(("namespace", "status"), [("default@east", 201), ("default", 403)])

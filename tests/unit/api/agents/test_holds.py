@@ -14,6 +14,7 @@ from discovery.cluster.store.recovery import with_new_history
 from discovery.host.agent import entries
 from discovery.host.agent.entries import Correction, Name
 from harness.api.legacy_holds import store_legacy_hold
+from harness.api.mounted import if_mounted
 from harness.api.server import serving
 
 WEB = "/api/v1/namespaces/default/services/web/instances/web"
@@ -68,7 +69,7 @@ CLIENTS = {
     "leased": lambda edge: send(edge, "PUT", WEB, {"status": "ready"}),
     "permanent": lambda edge: send(edge, "PUT", WEB, {"status": "ready", "ttl": None}),
     "consul": lambda edge: send(edge, "PUT", REGISTER, {"Name": "web"}),
-    "eureka": register_eureka,
+    **dict(if_mounted("eureka", ("eureka", register_eureka))),
 }
 
 
@@ -119,36 +120,6 @@ async def test_drain_survives_the_withdrawal_of_a_running_container(client, edge
     await send(edge, "DELETE", f"{WEB}?lease={lease}&reason=deregistered")
     await send(edge, "PUT", f"{WEB}?lease={lease}", body)
     assert await status(client) == "draining"
-
-
-@pytest.mark.parametrize(
-    ("heartbeat", "timestamp", "address", "expected"),
-    [
-        (None, 2000, "10.0.0.1", "ready"),
-        (None, 1000, "10.0.0.2", "ready"),
-        (2**50, 2**50, "10.0.0.1", "ready"),
-        (None, 1000, "10.0.0.1", "draining"),
-        (1000, 2000, "10.0.0.1", "draining"),
-    ],
-)
-async def test_eureka_override_returns_only_with_its_process(
-    client, edge, registry, heartbeat, timestamp, address, expected
-):
-    await register_eureka(edge)
-    await send(client, "PUT", "/eureka/apps/WEB/web/status?value=OUT_OF_SERVICE")
-    await registry.write(Revoke(registry.store.instance("default", "web", "web").lease))
-    if heartbeat:
-        assert (await edge.request("PUT", f"/eureka/apps/WEB/web?lastDirtyTimestamp={heartbeat}")).status == 404
-    await register_eureka(edge, timestamp, address)
-    assert await status(client) == expected
-
-
-@pytest.mark.parametrize("method", ["PUT", "DELETE"])
-async def test_eureka_override_does_not_end_maintenance(client, edge, method):
-    await register_eureka(edge)
-    await set_status(client, "maintenance")
-    await send(client, method, "/eureka/apps/WEB/web/status?value=UP")
-    assert await status(client) == "maintenance"
 
 
 async def test_consul_maintenance_ends_with_the_service_and_not_with_a_hold(client, edge):
@@ -429,16 +400,6 @@ async def test_lost_hold_of_an_absent_instance_is_listed_with_its_host(client, e
 
     [held] = (await send(client, "GET", "/api/v1/holds"))["instances"]
     assert held["host"] == "e1"
-
-
-@pytest.mark.parametrize(("timestamp", "expected"), [(1000, "draining"), (2000, "ready")])
-async def test_lost_drain_reaches_only_the_same_eureka_process(client, edge, registry, timestamp, expected):
-    entry = await lose_hold(client, edge, registry, DRAIN, "eureka")
-    await register_eureka(client, timestamp)
-
-    assert await put_back(client, registry, entry) == 200
-
-    assert await status(client) == expected
 
 
 async def test_lost_hold_of_an_absent_instance_needs_the_permission_of_its_client(client, edge, registry):

@@ -14,11 +14,12 @@ from discovery.base.traffic import meta_keys
 from discovery.cluster.store import Store
 from discovery.host.agent import entries
 from discovery.host.agent.entries import Correction, Name
+from harness.api.mounted import if_mounted
 
 WEB = "/api/v1/namespaces/default/services/web/instances/web"
 NATIVE = Name.of_instance("default", "web", "web")
 CHECKS = [{"type": "tcp", "port": 80, "target": "127.0.0.1", "on_failure": "deregister"}]
-_timestamps: Iterator[int] = itertools.count(2**45)  # later than any expiry
+TIMESTAMPS: Iterator[int] = itertools.count(2**45)  # later than any expiry
 
 
 @pytest.fixture
@@ -58,7 +59,7 @@ async def start(edge, kind):
             check = {"TTL": "10s", "DeregisterCriticalServiceAfter": "1m"}
             await send(edge, "PUT", "/v1/agent/service/register", {"Name": "web", "Check": check})
         case "eureka":
-            await register_eureka(edge, next(_timestamps))
+            await register_eureka(edge, next(TIMESTAMPS))
 
 
 async def lose(registry, kind, agent="e1"):
@@ -101,14 +102,13 @@ def crashes(registry):
     return found.count if found else 0
 
 
-KINDS = ["leased", "container", "checked", "leased and checked", "consul", "eureka"]
+KINDS = ["leased", "container", "checked", "leased and checked", "consul", *if_mounted("eureka", "eureka")]
 RETURNS = [
     *((kind, "agent") for kind in KINDS),
     ("leased", "lease"),
     ("leased", "earlier lease"),
     ("container", "lease"),
-    ("eureka", "heartbeat"),
-    ("eureka", "timestamp"),
+    *if_mounted("eureka", ("eureka", "heartbeat"), ("eureka", "timestamp")),
 ]
 
 
@@ -156,26 +156,10 @@ async def test_process_that_restarted_during_a_cut_has_crashed(client, edge, reg
     await start(edge, kind)
     entry = await lose(registry, kind)
     if kind == "eureka":
-        meta = dict(entry.instance.spec.meta) | {meta_keys.PROCESS_STAMP: str(next(_timestamps))}
+        meta = dict(entry.instance.spec.meta) | {meta_keys.PROCESS_STAMP: str(next(TIMESTAMPS))}
         spec = replace(entry.instance.spec, meta=tuple(meta.items()))
         entry = replace(entry, instance=replace(entry.instance, spec=spec))
     await restore(client, registry, entry, declared_on=0, is_new_process=True)
-    assert crashes(registry) == 1
-
-
-async def test_heartbeat_of_a_new_eureka_process_hides_no_crash(edge, registry):
-    await start(edge, "eureka")
-    await lose(registry, "eureka")
-    await send_eureka_heartbeat(edge, next(_timestamps))
-    await start(edge, "eureka")
-    assert crashes(registry) == 1
-
-
-async def test_new_eureka_process_that_starts_out_of_service_hides_no_crash(edge, registry):
-    await start(edge, "eureka")
-    await lose(registry, "eureka")
-    await register_eureka(edge, next(_timestamps), overriddenStatus="OUT_OF_SERVICE")
-    assert registry.store.intent("default", "web", "web").holds == ("drain",)
     assert crashes(registry) == 1
 
 

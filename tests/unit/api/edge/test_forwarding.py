@@ -28,6 +28,7 @@ from discovery.base.errors import FieldError, NotApplied, OutcomeUnknown, Unavai
 from discovery.base.reserved_keys import edge_keys
 from discovery.base.reserved_keys.agents import AgentInfo
 from discovery.client.servers import to_list
+from harness.api.mounted import if_mounted
 from harness.api.server import serving
 from harness.waiting import until
 
@@ -126,7 +127,8 @@ async def test_every_write_is_forwarded_with_its_target(edge: Any) -> None:
 
 
 @pytest.mark.parametrize(
-    ("method", "path"), [("PUT", f"{INSTANCES}/a"), ("POST", "/api/v1/registrations"), ("POST", "/eureka/apps/WEB")]
+    ("method", "path"),
+    [("PUT", f"{INSTANCES}/a"), ("POST", "/api/v1/registrations"), *if_mounted("eureka", ("POST", "/eureka/apps/WEB"))],
 )
 async def test_registration_at_the_end_of_an_outage_waits_for_the_agent(edge, monkeypatch, method, path) -> None:
     class Returning:

@@ -52,14 +52,11 @@ async def test_warning_and_node_appear_only_when_set(client, registry):
     assert [(item.get("node", ""), item.get("warning", "")) for item in items] == [("", ""), ("e1", True)]
 
 
-async def test_prometheus_gets_the_host_name_and_envoy_omits_it(client, registry):
+async def test_prometheus_gets_the_host_name(client, registry):
     registry.register(NAMED)
     registry.register(Instance("default", "web", "x", ("10.0.0.1",), NAMED.ports, priority=5))
     targets = (await client.request("GET", "/api/v1/sd/prometheus")).json
     assert [group["targets"] for group in targets] == [["db.example:80"], ["10.0.0.1:80"]]
-    response = await client.request("POST", "/v3/discovery:endpoints", {"resource_names": ["web.default"]})
-    [group] = response.json["resources"][0]["endpoints"]
-    assert (group["priority"], len(group["lb_endpoints"]), b"db.example" in response.body) == (0, 1, False)
 
 
 async def test_feed_has_check_secrets_for_the_edges_that_run_the_checks(client, registry):

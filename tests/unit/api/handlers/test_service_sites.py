@@ -57,5 +57,4 @@ async def test_site_name_may_start_with_an_underscore(client: Any, registry: Any
     await client.request("PUT", STALE.replace("east", "_lab"), b"{}")
     events = (await client.request("GET", "/api/v1/events?site=_Lab")).json["events"]
     assert [event["namespace"] for event in events] == ["default@_lab"]
-    assert [each["sync"] for each in (await client.request("GET", "/api/v1/syncs")).json["syncs"]] == ["cluster/_lab"]
     assert (await client.request("GET", "/api/v1/events?site=a.b")).status == 400

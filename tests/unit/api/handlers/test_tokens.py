@@ -90,8 +90,6 @@ async def test_lists_contain_only_readable_items(closed: Any) -> None:
     ]
     assert [(item["namespace"], item["service"]) for item in (await get("/api/v1/events"))["events"]] == [("a", "web")]
     assert len(await get("/api/v1/sd/prometheus")) == 1
-    envoy = {"resource_names": ["web.a", "web.b"]}
-    assert (await closed.request("POST", "/v3/discovery:endpoints", envoy, reader)).status == 403
 
 
 async def test_scan_with_a_narrow_token_yields_to_the_event_loop(closed: Any, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -3,7 +3,7 @@
 import pytest
 
 from discovery.api.request.router import Endpoint, Route, Router
-from discovery.api.routes import ALL_ROUTES, ROUTES
+from discovery.api.routes import ROUTES
 from discovery.base.errors import InvalidInput
 from discovery.integrations.consul.routes import ROUTES as CONSUL_ROUTES
 
@@ -114,8 +114,8 @@ def test_route_names_are_unique_metric_labels() -> None:
 
 
 def test_only_a_route_that_says_so_ignores_a_final_slash() -> None:
-    router = Router(ALL_ROUTES)
-    assert router.match("/eureka/apps/WEB/a/") == router.match("/eureka/apps/WEB/a")
-    assert router.match("/eureka/apps/WEB/a") is not None
-    assert router.match("/eureka/apps/WEB/a//") is None
+    router = Router([*ROUTES, Route("app", "/apps/{id}", {}, ignores_final_slash=True)])
+    assert router.match("/apps/a/") == router.match("/apps/a")
+    assert router.match("/apps/a") is not None
+    assert router.match("/apps/a//") is None
     assert router.match("/api/v1/namespaces/") is None

@@ -56,3 +56,8 @@ async def test_warnings_need_the_right_to_read_the_keys_of_the_sync(client, regi
         response = await closed.request("GET", "/api/v1/syncs", None, {"Authorization": f"Bearer {token}"})
 
     assert response.json["syncs"] == []
+
+
+async def test_name_of_a_site_may_start_with_an_underscore(client):
+    await client.request("PUT", "/api/v1/kv/sync/cluster/_lab/stale", b"{}")
+    assert [each["sync"] for each in (await client.request("GET", "/api/v1/syncs")).json["syncs"]] == ["cluster/_lab"]
