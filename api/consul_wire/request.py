@@ -35,17 +35,13 @@ from discovery.base import limits
 from discovery.base.errors import RegistryError, Unavailable
 from discovery.base.naming import sites
 from discovery.base.reserved_keys import catalog_names, sync_keys
-from discovery.base.reserved_keys.catalog_records import Status
 from discovery.base.syntax import inputs
-from discovery.cluster.catalog import parsing
 from discovery.cluster.catalog.fields import (
-    CHECK_UPDATE_BODY,
     ConsulError,
     KnownFields,
     duration_ms,
     fold_keys,
     reject,
-    string_field,
 )
 from discovery.cluster.registry.topics import Topic
 from discovery.cluster.registry.waiters import Waiter, WaiterSet
@@ -62,8 +58,6 @@ _MIRRORED_PATHS: Final = ("/v1/catalog/", "/v1/health/")
 _REQUIRED_PARAMETERS: Final = {"id": "ID", "name": "name", "node": "node name", "state": "check state"}
 _BLOCKING_PARAMETERS: Final = frozenset({"index", "wait"})
 _WAIT_PARAMETERS: Final = _BLOCKING_PARAMETERS | {"consistent", "leader", "max_stale"}
-OUTPUT_CHARS_MAX: Final = 4096  # same limit as Consul
-_REPORTED: Final[dict[str, Status]] = {"pass": "passing", "warn": "warning", "fail": "critical"}
 _encode: Final = msgspec.json.Encoder().encode
 
 
@@ -502,14 +496,6 @@ def decode_object(data: bytes, known: KnownFields | None = None) -> dict[str, An
     if not isinstance(value, dict):
         reject("Request decode failed: must be a JSON object")
     return value
-
-
-def report_of(request: ConsulRequest, verb: str, body: bytes) -> tuple[Status, str]:
-    """Return the status and output of a ``pass``, ``warn``, ``fail`` or ``update``. Raises ConsulError."""
-    if verb != "update":
-        return _REPORTED[verb], request.param("note")[:OUTPUT_CHARS_MAX]
-    fields = decode_object(body, CHECK_UPDATE_BODY)
-    return parsing.status(string_field(fields, "Status")), string_field(fields, "Output")[:OUTPUT_CHARS_MAX]
 
 
 def local_address(request: ConsulRequest) -> str:

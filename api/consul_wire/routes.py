@@ -1,5 +1,7 @@
 """Build a route that follows Consul's conventions."""
 
+from typing import Any
+
 from discovery.api.consul_wire import unsupported
 from discovery.api.consul_wire.paths import PREFIX
 from discovery.api.consul_wire.request import Handler, with_plain_errors
@@ -14,6 +16,7 @@ def route(
     *facts: Fact,
     write: Permission = "register",
     read: Permission = "read",
+    recorded_by: Any = None,
     **methods: Handler,
 ) -> Route:
     """Return a route below ``/v1/``.
@@ -24,6 +27,7 @@ def route(
         facts: those of all its methods.
         write: the permission for all methods except GET.
         read: the permission for GET.
+        recorded_by: that of all its endpoints.
     """
     name = f"consul_{path.partition('{')[0].strip('/').replace('/', '_').replace('-', '_')}"
     return Route(
@@ -35,6 +39,7 @@ def route(
                 permission=read if method == "GET" else write,
                 scope=scope,
                 facts=facts,
+                recorded_by=recorded_by,
             )
             for method, handler in methods.items()
         },

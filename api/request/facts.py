@@ -14,14 +14,6 @@ class Fact(Enum):
     SETS_STATUS = auto()
     REMOVES_INSTANCE = auto()
     WITHDRAWS_INSTANCES = auto()  # takes them out of DNS in another way
-    # The same for the services and checks of Consul clients
-    REGISTERS_SERVICE = auto()
-    REGISTERS_CHECK = auto()
-    REPORTS_CHECK = auto()  # the path ends with VERB/{id+}
-    SETS_MAINTENANCE = auto()
-    REMOVES_SERVICE = auto()
-    REMOVES_FROM_CATALOG = auto()
-    REMOVES_IN_TRANSACTION = auto()
 
     # Reads
     SHOWS_INSTANCES = auto()  # so a local client reads the host's view
@@ -41,6 +33,7 @@ class Fact(Enum):
     # How an edge forwards it
     CHANGES_NO_STATE = auto()  # as the renewal of a lease: it can be repeated, and no copy must catch up
     RENEWS_LEASE = auto()  # the one in the path, so it can join a batch
+    REPORTS_CHECK = auto()  # a TTL check, which its client repeats like a renewal
     HONORS_IDEMPOTENCY_KEY = auto()
     CHANGES_TOKENS = auto()
     TRANSFERS_BACKUP = auto()

@@ -71,6 +71,8 @@ class Endpoint(AccessRule, frozen=True):
             types.
         media: the media type of the responses that have no such mapping.
         facts: what its requests do or need.
+        recorded_by: ``def recorded_by(endpoint) -> list[Wrapper]``, for a change of an agent's record that no fact
+            describes (:mod:`discovery.api.local_clients`).
         kind: ``read`` accepts ``?consistency=``, ``?index=`` and ``?wait=``. ``stream`` accepts ``?consistency=``; it
             never ends, so it has no HEAD. ``write`` accepts ``?visible=``. The query of ``plain`` is not parsed.
     """
@@ -89,6 +91,7 @@ class Endpoint(AccessRule, frozen=True):
     responses: Mapping[int, Any] = {}
     media: str = "application/json"
     facts: Collection[Fact] = ()
+    recorded_by: Any = None
     kind: Kind = "plain"
 
 

@@ -1,12 +1,13 @@
 """Route table of the Consul API."""
 
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from discovery.api.consul_wire.request import Handler
 from discovery.api.consul_wire.routes import route
 from discovery.api.request.facts import Fact
 from discovery.api.request.router import Route
+from discovery.integrations.consul import recording
 from discovery.integrations.consul.api import (
     agent,
     catalog,
@@ -23,8 +24,13 @@ from discovery.integrations.consul.api import (
 )
 
 
-def _agent_write(path: str, put: Handler, *facts: Fact) -> Route:
-    return route(path, "each", Fact.NEEDS_AGENT, *facts, PUT=put)
+def _agent_write(path: str, put: Handler, *facts: Fact, recorded_by: Any = None) -> Route:
+    return route(path, "each", Fact.NEEDS_AGENT, *facts, recorded_by=recorded_by, PUT=put)
+
+
+def _check_report(verb: str) -> Route:
+    put, recorded_by = partial(agent.report, verb), partial(recording.check_report, verb)
+    return _agent_write(f"agent/check/{verb}/{{id+}}", put, Fact.REPORTS_CHECK, recorded_by=recorded_by)
 
 
 def _instance_read(path: str, get: Handler, *facts: Fact) -> Route:
@@ -64,20 +70,17 @@ ROUTES: Final = (
     route("agent/join/{address+}", "all", Fact.CONCERNS_PROCESS, write="operate", PUT=operator.join),
     route("agent/leave", "all", Fact.CONCERNS_PROCESS, write="operate", PUT=operator.leave),
     _instance_read("agent/services", agent.services),
-    _agent_write("agent/service/register", agent.register_service, Fact.REGISTERS_SERVICE),
-    _agent_write("agent/service/deregister/{id+}", agent.deregister_service, Fact.REMOVES_SERVICE),
-    _agent_write("agent/service/maintenance/{id+}", agent.service_maintenance, Fact.SETS_MAINTENANCE),
+    _agent_write("agent/service/register", agent.register_service, recorded_by=recording.service_registration),
+    _agent_write("agent/service/deregister/{id+}", agent.deregister_service, recorded_by=recording.service_removal),
+    _agent_write("agent/service/maintenance/{id+}", agent.service_maintenance, recorded_by=recording.maintenance),
     _instance_read("agent/service/{id+}", agent.service),
     route(
         "agent/maintenance", "all", Fact.WITHDRAWS_INSTANCES, Fact.NEEDS_AGENT, write="operate", PUT=agent.maintenance
     ),
     _instance_read("agent/checks", agent.checks),
-    _agent_write("agent/check/register", agent.register_check, Fact.REGISTERS_CHECK),
+    _agent_write("agent/check/register", agent.register_check, recorded_by=recording.check_registration),
     _agent_write("agent/check/deregister/{id+}", agent.deregister_check),
-    _agent_write("agent/check/pass/{id+}", partial(agent.report, "pass"), Fact.REPORTS_CHECK),
-    _agent_write("agent/check/warn/{id+}", partial(agent.report, "warn"), Fact.REPORTS_CHECK),
-    _agent_write("agent/check/fail/{id+}", partial(agent.report, "fail"), Fact.REPORTS_CHECK),
-    _agent_write("agent/check/update/{id+}", partial(agent.report, "update"), Fact.REPORTS_CHECK),
+    *map(_check_report, ("pass", "warn", "fail", "update")),
     _instance_read("agent/health/service/id/{id+}", agent.health_by_id),
     _instance_read("agent/health/service/name/{name+}", agent.health_by_name, Fact.NAMES_CONSUL_SERVICE),
     _instance_read("catalog/services", catalog.services),
@@ -86,7 +89,13 @@ ROUTES: Final = (
     _instance_read("catalog/node/{name+}", partial(catalog.node, by_id=True)),
     _instance_read("catalog/node-services/{name+}", partial(catalog.node, by_id=False)),
     route("catalog/register", "each", PUT=catalog.register, POST=catalog.register),
-    route("catalog/deregister", "each", Fact.REMOVES_FROM_CATALOG, PUT=catalog.deregister, POST=catalog.deregister),
+    route(
+        "catalog/deregister",
+        "each",
+        recorded_by=recording.catalog_removal,
+        PUT=catalog.deregister,
+        POST=catalog.deregister,
+    ),
     _instance_read("health/service/{name+}", health.service, Fact.NAMES_CONSUL_SERVICE),
     _instance_read("health/checks/{name+}", health.checks, Fact.NAMES_CONSUL_SERVICE),
     _instance_read("health/node/{name+}", health.node),
@@ -99,7 +108,7 @@ ROUTES: Final = (
     route("session/info/{id+}", "consul keys", GET=session.info),
     route("session/list", "consul keys", GET=session.list_all),
     route("session/node/{node+}", "consul keys", GET=session.list_node),
-    route("txn", "each", Fact.REMOVES_IN_TRANSACTION, PUT=txn.transact),
+    route("txn", "each", recorded_by=recording.transaction, PUT=txn.transact),
     route("event/fire/{name+}", PUT=event.fire),
     route("event/list", GET=event.list_all),
     route("query", "default", Fact.SHOWS_INSTANCES, GET=prepared_query.list_all, POST=prepared_query.create),

@@ -12,7 +12,7 @@ from typing import Any, Final, NoReturn
 from aiohttp import web
 from msgspec.structs import replace
 
-from discovery.api.consul_wire.request import ConsulRequest, report_of
+from discovery.api.consul_wire.request import ConsulRequest, decode_object
 from discovery.api.http.problem import TEXT
 from discovery.api.request import loopback
 from discovery.api.request.fence import OUTDATED_STATUS, Fence
@@ -27,6 +27,7 @@ from discovery.base.reserved_keys.catalog_records import (
     CheckRecord,
     NodeRecord,
     ServiceRecord,
+    Status,
     encode,
     key_of,
     maintenance_check,
@@ -35,7 +36,7 @@ from discovery.base.reserved_keys.mirrored import NODE_MAINTENANCE, SERVICE_MAIN
 from discovery.base.traffic.health import worst
 from discovery.base.validation import instance_rules
 from discovery.cluster.catalog import check_definition, check_plan, parsing, service_plan, takeover
-from discovery.cluster.catalog.fields import CHECK_BODY, SERVICE_BODY, reject, string_field
+from discovery.cluster.catalog.fields import CHECK_BODY, CHECK_UPDATE_BODY, SERVICE_BODY, reject, string_field
 from discovery.cluster.catalog.index import ALL_CHECKS, ALL_SERVICES, CatalogIndex
 from discovery.cluster.catalog.ownership import Action, IdKind
 from discovery.cluster.catalog.plan import BatchPlan
@@ -54,6 +55,8 @@ from discovery.integrations.consul.protocol.filter_fields import CHECK, SERVICE
 from discovery.integrations.consul.protocol.formats import check_json, service_json
 
 _CATALOG_FIELDS: Final = frozenset({"CreateIndex", "ModifyIndex", "Proxy", "Connect"})
+OUTPUT_CHARS_MAX: Final = 4096  # same limit as Consul
+_REPORTED: Final[dict[str, Status]] = {"pass": "passing", "warn": "warning", "fail": "critical"}
 
 
 def _agent_entries(request: ConsulRequest) -> Iterator[ServiceEntry | None]:
@@ -418,3 +421,11 @@ async def health_by_name(request: ConsulRequest) -> web.Response:
     if _wants_text(request):
         return request.respond_bytes(status.encode(), TEXT, status=_HTTP_STATUS[status], index=index)
     return request.respond(items, status=_HTTP_STATUS[status], index=index)
+
+
+def report_of(request: ConsulRequest, verb: str, body: bytes) -> tuple[Status, str]:
+    """Return the status and output of a ``pass``, ``warn``, ``fail`` or ``update``. Raises ConsulError."""
+    if verb != "update":
+        return _REPORTED[verb], request.param("note")[:OUTPUT_CHARS_MAX]
+    fields = decode_object(body, CHECK_UPDATE_BODY)
+    return parsing.status(string_field(fields, "Status")), string_field(fields, "Output")[:OUTPUT_CHARS_MAX]
