@@ -1,1 +1,5 @@
-"""The catalog from which Traefik reads the labels of the containers on all hosts."""
+"""The catalog from which Traefik reads the labels of the containers on all hosts.
+
+Trackers send the labels to :mod:`.reports`. :mod:`.catalog` serves them as Traefik's provider for Consul expects.
+:mod:`.routes` is the route table of both.
+"""

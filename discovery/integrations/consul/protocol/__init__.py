@@ -1,1 +1,1 @@
-"""Consul's wire format: requests, blocking queries, JSON forms, filters and snapshot archives."""
+"""Consul's formats: JSON forms, filters and snapshot archives."""
