@@ -19,7 +19,7 @@ INTEGRATIONS: Final[dict[str, tuple[Part, ...]]] = {
     "envoy": ("routes", "tasks", "commands", "run"),
     "traefik": ("routes",),
     "syncs": ("routes", "tasks", "commands"),
-    "login": ("routes", "commands"),
+    "login": ("routes", "tasks", "commands"),
     "dns_primary": ("names", "tasks"),
     "hooks": ("commands", "oci_hook"),
 }

@@ -22,14 +22,12 @@ import socket
 import time
 from collections.abc import Sequence
 from functools import partial
-from typing import Final
+from typing import Final, Protocol
 
 from discovery.base.system import libraries
 
 if __name__ == "__main__":
     libraries.import_msgspec()
-
-lazy from random import SystemRandom
 
 import msgspec
 
@@ -39,6 +37,7 @@ from discovery.base.system import liveness, process, shared_range, syscalls
 from discovery.base.system import log as logs
 from discovery.base.system.socket_keeper import Depositor
 from discovery.cluster.feed import frames
+from discovery.dns import mounted
 from discovery.dns.protocol import codes
 from discovery.dns.protocol.cookies import Cookies
 from discovery.dns.server.admission import Admission, AdmittingServer
@@ -63,9 +62,6 @@ from discovery.dns.zone.settings import DnsSettings
 from discovery.dns.zone.zone import Zone
 lazy from discovery.dns.forward.handler import ForwardHandler
 lazy from discovery.dns.transport.encrypted import EncryptedListeners
-lazy from discovery.integrations.dns_primary.handler import KeyFiles, TsigHandler
-lazy from discovery.integrations.dns_primary.journal import JournaledZone
-lazy from discovery.integrations.dns_primary.notify import Notifier
 
 logger: Final = logging.getLogger("discovery.dns.worker")  # not __main__
 
@@ -78,6 +74,43 @@ CLOSED_S_MAX: Final = 15.0
 LINGER_S: Final = 1.0  # how long shutdown waits for upstream responses, indexes and open connections
 COOKIE_SECRET_BYTES: Final = 32
 _GC_THRESHOLD: Final = 50_000  # allocations; the worker's data has no cycles, so a collection frees almost nothing
+
+
+class Primary(Protocol):
+    """Zone transfers, dynamic updates and NOTIFY, which an integration provides."""
+
+    @property
+    def handler(self) -> DeferredHandler | None:
+        """Handles signed messages, and passes on the others. ``None`` without keys."""
+
+    def tick(self) -> float:
+        """Run the timers. Return the seconds until there is more to do."""
+
+    def work(self) -> None:
+        """Do a part of the pending work."""
+
+    def reload(self) -> None:
+        """Reload the files that have changed."""
+
+    def counts(self) -> tuple[int, int]:
+        """Return the numbers of transfers and of refused signatures."""
+
+    def close(self) -> None:
+        """Close the sockets."""
+
+
+def _plain_zone_class(settings: DnsSettings) -> type[Zone]:
+    return Zone
+
+
+def _no_primary(
+    loop: Loop, origin: Origin, feed: FeedClient, tcp: TcpServer, fallback: DeferredHandler, index: int
+) -> Primary | None:
+    return None
+
+
+_zone_class: Final = mounted.function("zone_class", _plain_zone_class)
+_start_primary: Final = mounted.function("start_primary", _no_primary)
 
 
 class Worker:
@@ -129,11 +162,7 @@ class Worker:
             self.tcp.handler = self._query_log.around_stream(self.tcp.handler)
         self.tcp.defer = partial(handle_stream_message, self._deferred)
 
-        self.tsig_handler: TsigHandler | None = None
-        self.keys: KeyFiles | None = None
-        self.notifier: Notifier | None = None
-        if settings.tsig_keys or settings.notify:
-            self._start_primary(settings, origin)
+        self.primary = _start_primary(self.loop, origin, self.feed, self.tcp, self._deferred, options.index)
         self.encrypted: EncryptedListeners | None = None
         if options.tls_fd or options.https_fd:
             # Imported late, so that only workers with a TLS or HTTPS listener load OpenSSL.
@@ -152,28 +181,6 @@ class Worker:
             self.feed.bound = True
             self.feed.on_full_sync = self._start_listening
         self._wakeup_read, self._wakeup_write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
-
-    def _start_primary(self, settings: DnsSettings, origin: Origin) -> None:
-        """Set up zone transfers, dynamic updates and NOTIFY."""
-        self.keys = KeyFiles(settings.tsig_keys)
-        if settings.tsig_keys:
-            self.tsig_handler = TsigHandler(
-                self.responder,
-                self.keys.keys,
-                self.options.zone.lower(),
-                lambda: self.feed.zone,
-                time.monotonic,
-                time.time,
-                self._deferred,
-                self.feed.update,
-                settings.update_keys,
-            )
-            self.tcp.defer = self.tsig_handler.handle_stream
-        if settings.notify and self.options.index == 0:  # only one worker per node sends NOTIFY
-            random = SystemRandom().getrandbits
-            self.notifier = Notifier(
-                self.loop, origin, settings.notify, self.keys.keys, time.monotonic, time.time, random
-            )
 
     def run(self) -> None:
         """Serve until SIGTERM or until the parent process exits."""
@@ -207,8 +214,8 @@ class Worker:
         wait_s = self.feed.tick()
         if self.forwarding is not None:
             wait_s = min(wait_s, self.forwarding.tick())
-        if self.notifier is not None and self.feed.zone is not None:
-            wait_s = min(wait_s, self.notifier.tick(self.feed.zone.serial))
+        if self.primary is not None:
+            wait_s = min(wait_s, self.primary.tick())
         if not self.udp and not self._awaits_tracker():
             has_waiting_queries = bool(self.responder.settings.parked_fds)  # they need the state, not SERVFAIL
             if self.options.join == "first" and self.feed.connected and not has_waiting_queries:
@@ -217,8 +224,7 @@ class Worker:
 
         if self.responder.waiting_queries:
             wait_s = min(wait_s, HELD_RETRY_S)
-        has_signed_work = self.tsig_handler is not None and self.tsig_handler.pending
-        if self.feed.pending or self._waiter.pending or has_signed_work:
+        if self.feed.pending or self._waiter.pending:
             self.loop.poll(0)
         else:
             self.loop.poll(min(wait_s, self._report_at - time.monotonic()))
@@ -226,8 +232,8 @@ class Worker:
         if self.feed.pending:
             self.feed.work()
         self._waiter.work()
-        if self.tsig_handler is not None:
-            self.tsig_handler.work()
+        if self.primary is not None:
+            self.primary.work()
         if not self.udp and (self.feed.node_waits_for_acks or time.monotonic() >= self._listen_deadline):
             self._start_listening()
         staleness_changed = self.responder.stale != self._reported_stale  # `discovery status` must see that at once
@@ -248,8 +254,8 @@ class Worker:
         self._follow_site_clients()
         if self._query_log is not None:
             self._query_log.admit(0)  # reports what was skipped before a pause
-        if self.tsig_handler is not None and self.keys is not None and self.keys.reload():
-            self.tsig_handler.set_keys(self.keys.keys)
+        if self.primary is not None:
+            self.primary.reload()
         if self.forwarding is not None:
             self.forwarding.reload()
         if self.encrypted is not None:
@@ -284,8 +290,9 @@ class Worker:
         syscalls.release_free_memory()  # of the imports and the first sync, while no query can be delayed
 
         batched = self.responder.settings.udp_batches
-        only_postponed = self.tsig_handler is None and self.forwarding is None
-        handler = self.tsig_handler or self._deferred
+        tsig_handler = None if self.primary is None else self.primary.handler
+        only_postponed = tsig_handler is None and self.forwarding is None
+        handler = tsig_handler or self._deferred
         offered = self._sockets_of_predecessor()
         for host, port in self.options.listen:
             deferring = DeferringServer(handler, only_postponed=only_postponed)
@@ -342,8 +349,8 @@ class Worker:
 
         if self.forwarding is not None:
             self.forwarding.close()
-        if self.notifier is not None:
-            self.notifier.close()
+        if self.primary is not None:
+            self.primary.close()
         if self._depositor is None or not self._depositor.is_kept():  # otherwise the successor serves their queues
             for sock in self.udp:
                 sock.close()
@@ -360,6 +367,7 @@ class Worker:
             frames.Sample("dns_responses_total", (("rcode", codes.RCODE_TEXT.get(rcode, str(rcode))),), count)
             for rcode, count in sorted(responder.responses_by_rcode().items())
         ]
+        transfers, refused_signatures = (0, 0) if self.primary is None else self.primary.counts()
         unlabeled = {
             "dns_queries_total": responder.queries,
             "dns_cache_hits_total": responder.cache_hits + responder.lowercase_hits,
@@ -371,8 +379,8 @@ class Worker:
             "dns_send_failures_total": sum(sock.lost for sock in self.udp),
             "dns_tcp_connections": len(self.tcp),
             "dns_tcp_refused_total": self.tcp.refused,
-            "dns_transfers_total": self.tsig_handler.transfers if self.tsig_handler is not None else 0,
-            "dns_signatures_refused_total": self.tsig_handler.refused if self.tsig_handler is not None else 0,
+            "dns_transfers_total": transfers,
+            "dns_signatures_refused_total": refused_signatures,
             "dns_stale": int(responder.stale),
             "dns_revision": self.feed.revision,
         }
@@ -385,13 +393,6 @@ class Worker:
             *encrypted,
             *(frames.Sample(name, (), value) for name, value in unlabeled.items()),
         )
-
-
-def _zone_class(settings: DnsSettings) -> type[Zone]:
-    """Return the class of the zone. Only zone transfers need a journal."""
-    if not settings.tsig_keys:
-        return Zone
-    return JournaledZone
 
 
 def _cookies(secret_fd: int | None) -> Cookies | None:

@@ -101,7 +101,7 @@ def _run_preflight(config: Config) -> int:
         _check_upgrade_exposure(upgrade.inherited_addresses(), config)
         importlib.import_module("discovery.dns.protocol.cookies").load_siphash()
         if config.xds.listen or upgrade.inherited_addresses().get("xds"):
-            upgrade.check_xds_packages()
+            upgrade.load_tasks("edge" if config.edge.follow else "node", has_xds=True)
         # Imported here, because only the preflight process may import Raft and the client.
         if config.edge.follow:
             cluster_preflight = importlib.import_module("discovery.daemon.node.cluster_preflight")

@@ -26,10 +26,10 @@ from typing import Final
 
 import msgspec
 
-from discovery.base.errors import ConfigError
 from discovery.base.system import standby
 from discovery.supervisor.child import Child
 from discovery.supervisor.successor import Successor, read_message
+lazy from discovery import mounts
 
 logger: Final = logging.getLogger("discovery.supervisor")
 
@@ -43,7 +43,7 @@ WORKER_STOP_TIMEOUT_S: Final = 5.0
 STOP_SIGNAL: Final = signal.SIGTERM
 MODULES: Final = (  # the children, and what they import only if they need it
     "discovery.daemon.node.main", "discovery.daemon.edge.main", "discovery.dns.worker", "discovery.dns.forward.handler",
-    "discovery.integrations.dns_primary.handler", "discovery.integrations.dns_primary.notify", "h2.connection",
+    "h2.connection",
 )  # fmt: skip
 
 
@@ -140,15 +140,17 @@ def is_preflight(env: Mapping[str, str] = os.environ) -> bool:
     with standby.reporting_failure():
         for module in MODULES:
             importlib.import_module(module)
+        for names in mounts.load("names"):
+            for module in getattr(names, "MODULES", ()):
+                importlib.import_module(module)
+        load_tasks("node", has_xds=False)  # xDS follows once the configuration is known
     return True
 
 
-def check_xds_packages() -> None:
-    """Import the xDS server, which the children load only if it is enabled. Raises ConfigError."""
-    try:
-        importlib.import_module("discovery.integrations.envoy.xds.server")
-    except Exception as error:  # a protobuf version that does not fit raises other types than ImportError
-        raise ConfigError(f"cannot load the xDS server ({error}); install the package protobuf") from error
+def load_tasks(role: str, *, has_xds: bool) -> None:
+    """Import the integrations' tasks, as the node or edge process will. Raises ConfigError if one lacks a package."""
+    # By name, because only the preflight process may import the daemon.
+    importlib.import_module("discovery.daemon.frontend.mounted").load(role, has_xds=has_xds)
 
 
 class Preflight(Child):

@@ -18,6 +18,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from discovery.base import limits
+from discovery.dns import mounted
 from discovery.dns.lookup import clusterset, cname_chain, dnssd, failover, free_names, selected, svcb
 from discovery.dns.lookup.records import (
     NODATA,
@@ -43,13 +44,13 @@ from discovery.dns.zone.catalog import (
     has_failover_instances,
     has_namespace,
     ptr_target,
+    stored_label,
 )
 from discovery.dns.zone.instance import address_rdata, rdata, srv_rdata
 from discovery.dns.zone.mirrors import SiteRoster, may_fail_over
 from discovery.dns.zone.origin import NEGATIVE_TTL_S, Origin
 from discovery.dns.zone.service import DNSSD_PROTOCOLS, VIRTUAL_PRIORITY, VIRTUAL_WEIGHT, ServiceRoster
 from discovery.dns.zone.service_addresses import NO_OFFER
-from discovery.integrations.consul import names as consul
 
 _WITHOUT_RECORDS: Final = frozenset(
     {
@@ -143,8 +144,15 @@ def _find(catalog: Catalog, origin: Origin, labels: Labels, rtype: int) -> tuple
     # Only the Consul zone is left.
     if relative == name.CONSUL_NS_LABELS:
         return _server_addresses(origin, rtype), True
-    result = consul.find(catalog, origin, relative, rtype)
+    result = _find_in_consul_zone(catalog, origin, relative, rtype)
     return result, result is not NODATA
+
+
+def _find_nothing(catalog: Catalog, zone: Origin, relative: Labels, rtype: int) -> LookupResult:
+    return NXDOMAIN
+
+
+_find_in_consul_zone: Final = mounted.function("find_in_consul_zone", _find_nothing)
 
 
 def _find_in_clusterset(catalog: Catalog, origin: Origin, relative: Labels, rtype: int) -> LookupResult:
@@ -177,7 +185,7 @@ def _under_consul_name(catalog: Catalog, parsed: ParsedName, rtype: int) -> Look
 
     A service with exactly that name takes precedence. It can appear at any time, so the result is not cached.
     """
-    label = consul.stored_label(parsed.namespace, parsed.service)
+    label = stored_label(parsed.namespace, parsed.service)
     if label == parsed.service or catalog.find(parsed.namespace, parsed.service) is not None:
         return NXDOMAIN
     result = _LOOKUPS[parsed.kind](catalog, replace(parsed, service=label), rtype)

@@ -17,6 +17,7 @@ from collections.abc import Callable, Sequence
 from itertools import accumulate
 from typing import Final, NamedTuple
 
+from discovery.dns import mounted
 from discovery.dns.protocol import codes, message
 from discovery.dns.protocol.message import Query
 from discovery.dns.protocol.name import LABEL_BYTES_MAX, NAME_BYTES_MAX, NS_LABELS, TAG_LABEL, Kind, parse
@@ -30,7 +31,6 @@ from discovery.dns.zone.selector import Pool
 from discovery.dns.zone.service import ServiceRoster
 from discovery.dns.zone.service_addresses import NO_OFFER
 from discovery.dns.zone.settings import DnsSettings
-from discovery.integrations.consul import names as consul
 
 TEMPLATES_MAX: Final = 4096
 NAMESPACES_MAX: Final = 4096
@@ -308,7 +308,7 @@ class FastPath:
     ) -> bytes | None:
         """Return NXDOMAIN for a nonexistent name in the Consul zone, or ``None`` to use the general path."""
         labels = self._split_labels(body, end - len(apex.suffix))
-        if not labels or not consul.is_nxdomain(catalog, apex.origin, tuple(labels)):
+        if not labels or not _is_consul_nxdomain(catalog, apex.origin, tuple(labels)):
             return None
         reply = self._negative(apex, template, template.nxdomain_header, body, end)
         self._nxdomain_count += reply is not None
@@ -499,6 +499,13 @@ _BY_LABEL_COUNT: Final[dict[int, Callable[[FastPath, _Request], bytes | None]]] 
     4: FastPath._host,
     5: FastPath._port,
 }
+
+
+def _denies_nothing(catalog: Catalog, zone: Origin, relative: tuple[bytes, ...]) -> bool:
+    return False
+
+
+_is_consul_nxdomain: Final = mounted.function("is_consul_nxdomain", _denies_nothing)
 
 
 def is_nxdomain(catalog: Catalog, labels: Sequence[bytes]) -> bool:

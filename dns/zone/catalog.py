@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Final, Protocol
 
 from discovery.base.model import Instance
-from discovery.base.reserved_keys import core_keys
+from discovery.base.reserved_keys import catalog_names, core_keys
 from discovery.cluster.feed import catalog_keys
 from discovery.dns.protocol import codes
 from discovery.dns.protocol.name import Labels
@@ -26,6 +26,7 @@ SPEC_VERSION: Final = b"1.1.0"  # Kubernetes DNS-Based Service Discovery, sectio
 ADDRESS_TYPES: Final = (codes.A, codes.AAAA)
 ADDRESS_SIZES: Final = {codes.A: 2 + 4, codes.AAAA: 2 + 16}  # RDATA with its length prefix
 HINFO_RFC8482: Final = rdata(b"\x07RFC8482\x00")
+_CONSUL_NAMESPACE: Final = catalog_names.NAMESPACE.encode()
 CONSUL_NODES: Final = tuple(part.encode() for part in catalog_keys.DNS_LOCATIONS[core_keys.NODES])
 """The roster whose instances are the Consul nodes."""
 CONSUL_SWITCH: Final = tuple(part.encode() for part in catalog_keys.DNS_LOCATIONS[core_keys.SETTINGS])
@@ -74,6 +75,13 @@ class Catalog(Protocol):
 
     def has_address_below(self, prefix: Prefix) -> bool:
         """Return whether any address within ``prefix`` has a PTR record."""
+
+
+def stored_label(namespace: bytes, service: bytes) -> bytes:
+    """Return the label under which the Consul API stores a service. Outside its namespace, return ``service``."""
+    return (
+        catalog_names.label(service.decode("utf-8", "replace")).encode() if namespace == _CONSUL_NAMESPACE else service
+    )
 
 
 def has_namespace(catalog: Catalog, namespace: bytes) -> bool:

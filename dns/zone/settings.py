@@ -43,7 +43,7 @@ class DnsSettings(msgspec.Struct, frozen=True):
         static_file: the snapshot of the static records (:mod:`discovery.base.naming.static_records`), or empty.
         tsig_keys: TSIG key files by key name. Any of these keys permits zone transfers.
         update_keys: names of the keys that permit dynamic updates.
-        notify: secondaries that get NOTIFY, see :class:`discovery.integrations.dns_primary.notify.Notifier`.
+        notify: the secondaries that get NOTIFY (RFC 1996).
         tls_cert, tls_key: the certificate and key files for DNS over TLS and HTTPS.
         node: the node ID, reported for NSID and ``id.server CH TXT``.
         locality: the agent's locality. With ``node``, it is the position of the clients.

@@ -15,8 +15,8 @@ import logging
 import socket
 import struct
 from collections import deque
-from collections.abc import Iterable, Sequence
-from typing import Final, Literal, cast
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Final, Literal, Protocol, cast
 
 from discovery.base import limits
 from discovery.base.errors import Compacted, Unavailable
@@ -26,7 +26,6 @@ from discovery.base.naming import sites
 from discovery.cluster.feed import catalog_keys, frames
 from discovery.cluster.feed.silence import Silence
 from discovery.cluster.store import Store
-lazy from discovery.cluster.feed.server import FeedHub
 
 logger: Final = logging.getLogger(__name__)
 
@@ -61,6 +60,30 @@ def resolve_waiter(waiter: asyncio.Future[bool], visible: bool) -> None:
         waiter.set_result(visible)
 
 
+class Hub(Protocol):
+    """What a connection needs of the server that owns it."""
+
+    clock: Callable[[], float]
+    peer_pid: Callable[[socket.socket], int]
+    on_update: Callable[[WorkerConnection, frames.Update], None]
+    overrides: Mapping[frames.InstanceKey, Instance | None] | None
+
+    def on_connect(self, connection: WorkerConnection) -> None:
+        """A process has connected."""
+
+    def on_hello(self, connection: WorkerConnection) -> None:
+        """A worker has described itself and its copy."""
+
+    def on_ack(self, connection: WorkerConnection, first: bool) -> None:
+        """A worker has acknowledged a revision."""
+
+    def update_serving(self) -> None:
+        """A worker has bound the DNS port."""
+
+    def on_disconnect(self, connection: WorkerConnection) -> None:
+        """A connection has closed."""
+
+
 class WorkerConnection(asyncio.Protocol):
     """The connection of one DNS worker.
 
@@ -72,7 +95,7 @@ class WorkerConnection(asyncio.Protocol):
         format: the copy format that the worker is sent.
     """
 
-    def __init__(self, hub: FeedHub) -> None:
+    def __init__(self, hub: Hub) -> None:
         self._hub = hub
         self._splitter = frames.Splitter(limits.FEED_WORKER_FRAME_BYTES_MAX)
         self._writable = asyncio.Event()

@@ -67,6 +67,8 @@ class FeedHub:
         clock: monotonic seconds.
         peer_pid: returns the process ID of a connection's peer.
         on_serving: receives the PIDs of the workers that are bound to the DNS port, whenever they change.
+
+    Attributes:
         on_update: handles a dynamic update.
     """
 
@@ -77,13 +79,12 @@ class FeedHub:
         peer_pid: Callable[[socket.socket], int] = kernel_pid,
         *,
         on_serving: Callable[[list[int]], None] = lambda pids: None,
-        on_update: Callable[[WorkerConnection, frames.Update], None] = reject_update,
     ) -> None:
         self._kill = kill
         self.clock = clock
         self.peer_pid = peer_pid
         self._on_serving = on_serving
-        self.on_update: Final = on_update
+        self.on_update: Callable[[WorkerConnection, frames.Update], None] = reject_update
         self._store: Store | None = None
         self._store_format = frames.FORMAT
         self._connections: dict[WorkerConnection, None] = {}

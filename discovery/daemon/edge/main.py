@@ -24,7 +24,6 @@ import msgspec
 from discovery.api.edge.forwarder import Link
 from discovery.api.edge.upstream import Upstream
 from discovery.base import limits
-from discovery.base.config.schema import Config
 from discovery.base.errors import ConfigError, NotApplied
 from discovery.base.reserved_keys.agents import AgentInfo
 from discovery.base.system import liveness, syscalls
@@ -39,6 +38,7 @@ from discovery.daemon.edge.local_services import EdgeTransport, check_runner
 from discovery.daemon.edge.removal import Removal
 from discovery.daemon.edge.replica import Replica
 from discovery.daemon.edge.state_file import StateFile
+from discovery.daemon.frontend import mounted
 from discovery.daemon.frontend.control import Control, run_supervised
 from discovery.daemon.frontend.own_host import OwnHost
 from discovery.daemon.frontend.servers import Frontend, report_liveness
@@ -49,8 +49,6 @@ from discovery.host.agent.loop import AgentLoop
 from discovery.host.agent.port_watch import PortWatch
 from discovery.host.agent.service import LocalServices
 from discovery.supervisor.launch import NodeSettings
-lazy from discovery.integrations.envoy import edge as xds
-lazy from discovery.integrations.envoy.xds.server import Server as XdsServer
 
 logger: Final = logging.getLogger("discovery.edge")
 
@@ -128,15 +126,18 @@ class Edge:
         self._agent_loop.on_removal = Removal(data_dir, replica).update
         self._host.is_duplicate = lambda: self._agent_loop.is_duplicate
         self._host.proofs.request_voucher = transport.voucher
-        self._xds = self._xds_server(config) if settings.xds_fds else None
+        self._xds = self._xds_server()
 
         replica.samples += [self._samples, self._checks.samples]
         own = (self._ports, control, self._agent_loop, self._state_file, self._client_files, self._host)
         parts = (*own, reconciler.files, self._cluster.wall_clock, feed)
         replica.conditions += [part.conditions for part in parts]
 
-    def _xds_server(self, config: Config) -> XdsServer:
-        return xds.create(self._replica, config, self._frontend.local_token, self._own.agent.position)
+    def _xds_server(self) -> mounted.XdsServer | None:
+        create = mounted.load("edge", has_xds=bool(self._settings.xds_fds)).xds
+        if create is None:
+            return None
+        return create(self._replica, self._settings.config, self._frontend.local_token, self._own.agent.position)
 
     def _describe(self) -> AgentInfo | None:
         if not self._has_address:

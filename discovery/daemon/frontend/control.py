@@ -7,7 +7,6 @@ See :mod:`discovery.supervisor.control` for the messages. Sending blocks briefly
 import argparse
 import asyncio
 import contextlib
-import importlib
 import json
 import math
 import os
@@ -26,6 +25,7 @@ from discovery.base.errors import ConfigError, OutcomeUnknown
 from discovery.base.system import file_changes, log, standby, syscalls
 from discovery.base.system.file_changes import ChangeDetector
 from discovery.cluster.raft.storage.data_dir import DirectoryInUse
+from discovery.daemon.frontend import mounted
 from discovery.supervisor import old_daemon
 from discovery.supervisor.launch import NodeSettings
 
@@ -220,7 +220,9 @@ def when_unlocked[T](lock: Callable[[], T]) -> T:
 
 
 def run_supervised(
-    name: str, serve: Callable[[NodeSettings, Control], Coroutine[Any, Any, int]], arguments: Sequence[str] | None
+    name: mounted.Role,
+    serve: Callable[[NodeSettings, Control], Coroutine[Any, Any, int]],
+    arguments: Sequence[str] | None,
 ) -> int:
     """Run the ``node`` or ``edge`` process with the supervisor's arguments. Return the exit code from ``serve``.
 
@@ -231,8 +233,7 @@ def run_supervised(
     settings = msgspec.json.decode(parser.parse_args(arguments).settings, type=NodeSettings)
     syscalls.share_one_heap()
     log.setup(settings.config.log.format, settings.config.log.level, process=name)
-    if settings.xds_fds:
-        importlib.import_module("discovery.integrations.envoy.xds.server")  # now, while a predecessor still serves
+    mounted.load(name, has_xds=bool(settings.xds_fds))  # import them now, while a predecessor still serves
     is_upgrade = standby.wait_for_predecessor()
     control = Control(socket.socket(fileno=settings.control_fd), is_upgrade=is_upgrade)
     try:

@@ -38,13 +38,13 @@ from discovery.cluster.registry.served import ServedRegistry
 from discovery.cluster.store import Store
 from discovery.daemon.frontend import external_urls
 from discovery.daemon.frontend.control import Control, OnSettings
+from discovery.daemon.frontend.mounted import XdsServer
 from discovery.daemon.frontend.own_host import OwnHost, advertised_hosts, dns_addresses
 from discovery.dns.lookup.resolver import Resolver
 from discovery.dns.zone import static_file
 from discovery.dns.zone.settings import DnsSettings
 from discovery.host.agent.service import LocalServices
 from discovery.supervisor.launch import NodeSettings
-lazy from discovery.integrations.envoy.xds.server import Server as XdsServer
 
 logger: Final = logging.getLogger(__name__)
 

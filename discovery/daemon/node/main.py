@@ -41,6 +41,7 @@ from discovery.cluster.raft.node import Raft, RaftConfig
 from discovery.cluster.raft.storage import data_dir
 from discovery.cluster.registry.service import Registry
 from discovery.containers.network.daemon.address_allocator import AddressAllocator
+from discovery.daemon.frontend import mounted
 from discovery.daemon.frontend.control import Control, run_supervised, when_unlocked
 from discovery.daemon.frontend.own_host import OwnHost
 from discovery.daemon.frontend.servers import Frontend, report_liveness
@@ -50,7 +51,6 @@ from discovery.daemon.node.backups import Backups
 from discovery.daemon.node.bootstrap import Bootstrap
 from discovery.daemon.node.certificates import Certificates
 from discovery.daemon.node.client_files import ClientFiles, find_ca_file
-from discovery.daemon.node.empty_rules import EmptyRules
 from discovery.daemon.node.local_services import NodeTransport, check_runner
 from discovery.daemon.node.member_reaper import MemberReaper
 from discovery.daemon.node.project_keeper import ProjectKeeper
@@ -63,11 +63,7 @@ from discovery.host.agent.host import Host
 from discovery.host.agent.port_watch import PortWatch
 from discovery.host.agent.service import LocalServices
 from discovery.host.liveness.host_monitor import HostMonitor
-from discovery.integrations.dns_primary.node_updates import UpdateHandler
-from discovery.integrations.syncs.reaper import SyncReaper
 from discovery.supervisor.launch import NodeSettings
-lazy from discovery.integrations.envoy.xds import server
-lazy from discovery.integrations.envoy.xds.server import Server as XdsServer
 
 logger: Final = logging.getLogger("discovery.node")
 
@@ -93,13 +89,14 @@ class Node:
         self._agent_tasks = BackgroundTasks(abort_process)  # the agent stays alive until the requests have finished
 
         config = settings.config
-        self._hub = FeedHub(
-            on_serving=control.serving, on_update=lambda connection, update: self._updates.submit(connection, update)
-        )
+        self._mounted = mounted.load("node", has_xds=bool(settings.xds_fds))
+        self._hub = FeedHub(on_serving=control.serving)
         self._registry = registry = Registry(
             config.id, self._hub, history=lambda: secrets.token_hex(8), fatal=abort_process
         )
-        self._updates: UpdateHandler = UpdateHandler(registry, config.zone, msgspec.convert(settings.dns, DnsSettings))
+        if self._mounted.updates is not None:
+            dns_settings = msgspec.convert(settings.dns, DnsSettings)
+            self._hub.on_update = self._mounted.updates(registry, config.zone, dns_settings).submit
         self._certificates = Certificates(config, registry.lead)
         self._member_reaper = MemberReaper(registry)
         self._raft = self._open_raft(_raft_config(settings, self._certificates))
@@ -133,12 +130,15 @@ class Node:
         )
         api_port = urlsplit(settings.http_url).port or HTTPS_PORT
         self._host_monitor = HostMonitor(registry, self._tasks, self._raft.transport.peer_addresses, api_port)
-        self._xds = self._xds_server() if settings.xds_fds else None
+        self._xds: mounted.XdsServer | None = None
+        if self._mounted.xds is not None:
+            self._xds = self._mounted.xds(registry, config, self._frontend.local_token, self._own.agent.position)
 
         registry.samples += [self._certificates.samples, self._checks.samples, self._backups.samples]
         own = (self._bootstrap, self._backups, self._ports, control, self._certificates, self._client_files, self._host)
-        parts = (*own, reconciler.files, registry.agents.wall_clock, self._host_monitor, EmptyRules(registry))
+        parts = (*own, reconciler.files, registry.agents.wall_clock, self._host_monitor)
         registry.conditions += [part.conditions for part in parts]
+        registry.conditions += [monitor(registry).conditions for monitor in self._mounted.monitors]
 
     def _local_services(self) -> LocalServices:
         config = self._settings.config
@@ -205,7 +205,8 @@ class Node:
         self._tasks.spawn("locality", Relocator(self._registry).run())
         self._tasks.spawn("setting defaults", SettingDefaults(self._registry).run())
         self._tasks.spawn("projects", ProjectKeeper(self._registry).run())
-        self._tasks.spawn("sync settings", SyncReaper(self._registry).run())
+        for name, loop in self._mounted.loops:
+            self._tasks.spawn(name, loop(self._registry).run())
         allocator = AddressAllocator(self._registry)
         self._registry.conditions.append(allocator.conditions)
         self._tasks.spawn("address allocation", allocator.run())
@@ -264,12 +265,6 @@ class Node:
         self._tasks.spawn("cluster secret", self._rotator.reload_secret())
         self._frontend.reload(settings)
         self._services.reconciler.files.reload()
-
-    def _xds_server(self) -> XdsServer:
-        # imported at start-up, and only if xDS is enabled, because HTTP/2 costs memory
-        config = self._settings.config
-        authorizer = auth.make_authorizer(self._registry, config.http.anonymous, self._frontend.local_token)
-        return server.Server(self._registry, config.zone, authorizer, position=self._own.agent.position)
 
     async def _report_readiness(self) -> None:
         """Report what the node is waiting for until it is ready.

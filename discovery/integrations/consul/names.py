@@ -28,7 +28,7 @@ from discovery.dns.lookup.records import NODATA, NXDOMAIN, LookupResult, address
 from discovery.dns.protocol import codes, name
 from discovery.dns.protocol.name import Labels
 from discovery.dns.protocol.sections import RRSet
-from discovery.dns.zone.catalog import CONSUL_NODES, Catalog
+from discovery.dns.zone.catalog import CONSUL_NODES, Catalog, stored_label
 from discovery.dns.zone.instance import PublishedInstance, rdata
 from discovery.dns.zone.mirrors import SiteRoster, node_label
 from discovery.dns.zone.origin import CONSUL_LABELS, Origin, key_of
@@ -52,7 +52,7 @@ _TXT_BYTES_MAX: Final = 4096
 _ALIASES_TESTED_MAX: Final = 64
 
 
-def find(catalog: Catalog, zone: Origin, relative: Labels, rtype: int) -> LookupResult:
+def find_in_consul_zone(catalog: Catalog, zone: Origin, relative: Labels, rtype: int) -> LookupResult:
     """Look up a name relative to the apex of ``zone``, which is one of the names of the Consul zone.
 
     1. Strip the optional datacenter and port.
@@ -72,11 +72,11 @@ def find(catalog: Catalog, zone: Origin, relative: Labels, rtype: int) -> Lookup
     return lookup(catalog, zone, subject, rtype) if subject else NODATA
 
 
-def is_nxdomain(catalog: Catalog, zone: Origin, relative: Labels) -> bool:
+def is_consul_nxdomain(catalog: Catalog, zone: Origin, relative: Labels) -> bool:
     """Return whether a name does not exist. The lookup uses no real type, so the round-robin order is unchanged."""
     if relative == name.CONSUL_NS_LABELS or relative[-1] in catalog.origin.forwarded_datacenters:
         return False
-    return find(catalog, zone, relative, _NO_TYPE) is NXDOMAIN
+    return find_in_consul_zone(catalog, zone, relative, _NO_TYPE) is NXDOMAIN
 
 
 def _split_datacenter(catalog: Catalog, relative: Labels) -> tuple[Labels, str]:
@@ -163,11 +163,6 @@ def _find_service(catalog: Catalog, service: bytes, site: str = "") -> ServiceRo
         return find(*_SERVERS)
     roster = find(_NAMESPACE, stored_label(_NAMESPACE, service))
     return find(_NAMESPACE, service) if roster is None and b"_" in service else roster
-
-
-def stored_label(namespace: bytes, service: bytes) -> bytes:
-    """Return the label under which the Consul API stores a service. Outside its namespace, return ``service``."""
-    return catalog_names.label(service.decode("utf-8", "replace")).encode() if namespace == _NAMESPACE else service
 
 
 def _service_records(catalog: Catalog, roster: ServiceRoster, rtype: int) -> LookupResult:

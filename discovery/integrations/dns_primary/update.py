@@ -31,9 +31,9 @@ from discovery.dns.lookup.answer import resolve
 from discovery.dns.lookup.resolver import StoreCatalog
 from discovery.dns.protocol import codes, name, presentation
 from discovery.dns.protocol.name import Kind, Labels, ParsedName
+from discovery.dns.zone.catalog import stored_label
 from discovery.dns.zone.instance import packed
 from discovery.dns.zone.origin import Origin
-from discovery.integrations.consul import names as consul
 lazy from discovery.cluster.store import Store
 
 SERVICE_INSTANCE_ID: Final = "dns"
@@ -193,7 +193,7 @@ def dependencies(request: Request, origin: Origin, source: Store) -> tuple[_Inst
     }
     # A name with an underscore can be answered by the Consul service of that name, while it has no service of its own.
     for namespace, service, _ in [key for key in keys if "_" in key[1]]:
-        label = consul.stored_label(namespace.encode("latin-1"), service.encode("latin-1")).decode("latin-1")
+        label = stored_label(namespace.encode("latin-1"), service.encode("latin-1")).decode("latin-1")
         if label != service and source.instances(namespace, label):
             keys |= {(namespace, label, ""), (namespace, service, "")}
     return tuple(sorted(keys - {_target_instance(request.updates, origin)}))

@@ -64,7 +64,8 @@ PROCESSES = {
     "DNS worker": Process(
         "discovery.dns.worker --help",
         f"{SERVER} {EVENT_LOOP} click dnslib ssl discovery.dns.forward "
-        "discovery.integrations.dns_primary discovery.cluster.feed.server",
+        "discovery.integrations.dns_primary.primary discovery.integrations.dns_primary.handler "
+        "discovery.integrations.dns_primary.journal discovery.cluster.feed.server",
     ),
     "container tracker": Process("discovery.containers --help", "click cryptography pysyncobj discovery.api"),
     "discovery run": Process("discovery run --help", f"{SERVER} cryptography"),

@@ -15,12 +15,12 @@ from click.testing import CliRunner
 
 from discovery.base.credentials import client_tls
 from discovery.cli.root import group
-from discovery.client import AsyncClient, Client, Unavailable, async_http, http, operations, profile
+from discovery.client import AsyncClient, Client, async_http, http, operations, profile
 from discovery.cluster.feed.server import FeedHub
 from discovery.daemon.edge.feed_client import FeedClient
 from discovery.daemon.edge.replica import Replica
-from discovery.integrations.syncs.commands.common import SourceOptions
 from discovery.security import ca
+from harness.checkers.client_files import ClientFiles, server_of
 from harness.cluster.certificates import Authority
 from harness.fakes import http_server
 from harness.waiting import until
@@ -104,25 +104,12 @@ def test_verification_is_the_same_on_every_python(tmp_path: Path, monkeypatch: p
     assert (context.verify_mode, context.check_hostname) == (ssl.CERT_REQUIRED, True)
 
 
-@contextlib.contextmanager
-def server_of(authority: Authority) -> Iterator[http_server.Server]:
-    """Run an HTTPS server that closes each connection after one response."""
-    files = authority.files("n1", "127.0.0.1")
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.load_cert_chain(files.cert, files.key)
-    with http_server.server(context) as server:
-        server.respond_with((200, {"instances": []}, {"Connection": "close"}))
-        yield server
-
-
-@pytest.mark.parametrize("user", ["Client", "AsyncClient", "run", "agent", "source of a sync"])
+@pytest.mark.parametrize("user", ["Client", "AsyncClient", "run", "agent"])
 async def test_running_client_follows_its_ca_file_and_token_file(tmp_path, monkeypatch, user: str) -> None:
-    authority, other = Authority(tmp_path / "cluster"), Authority(tmp_path / "other")
-    ca_file, token_file = tmp_path / "ca.pem", tmp_path / "token"
-    ca_file.write_bytes(other.pair.cert)
-    token_file.write_text("old")
+    files = ClientFiles(tmp_path)
+    ca_file, token_file = files.ca_file, files.token_file
     async with contextlib.AsyncExitStack() as stack:
-        server = stack.enter_context(server_of(authority))
+        server = stack.enter_context(server_of(files.authority))
         profile.write(tmp_path / "client.toml", profile.Profile((server.url,), ca_file, token_file))
         monkeypatch.setenv(profile.VARIABLE, str(tmp_path / "client.toml"))
         if user in ("run", "agent"):
@@ -135,26 +122,12 @@ async def test_running_client_follows_its_ca_file_and_token_file(tmp_path, monke
             agent = await stack.enter_async_context(async_http.AsyncClient([server.url], "", str(token_file)))
             send = functools.partial(agent.send, "GET", "/")
         else:
-            context = (
-                client_tls.context if user == "run" else functools.cache(SourceOptions((), ca=ca_file).tls_context)
+            client = stack.enter_context(
+                http.Client([server.url], token_file=token_file, tls_context=client_tls.context)
             )
-            client = stack.enter_context(http.Client([server.url], token_file=token_file, tls_context=context))
             send = functools.partial(asyncio.to_thread, client.get, "/")
         monkeypatch.setattr(operations, "retry_delay_s", lambda *_: math.inf)  # the library gives up after one attempt
-
-        async def assert_untrusted() -> None:
-            with pytest.raises((Unavailable, http.Unreachable), match="not signed by a trusted CA"):
-                await send()
-
-        await assert_untrusted()
-        ca_file.write_bytes(other.pair.cert + authority.pair.cert)
-        token_file.write_text("new")
-        await send()
-        assert server.requests[-1].headers["Authorization"] == "Bearer new"
-        ca_file.write_bytes(other.pair.cert[:100])  # it is being rewritten
-        await send()
-        ca_file.write_bytes(other.pair.cert)
-        await assert_untrusted()
+        await files.assert_followed(send, server)
 
 
 @pytest.mark.parametrize("content", ["", "not PEM\n"])

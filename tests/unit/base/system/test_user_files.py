@@ -19,20 +19,13 @@ from discovery.cli.setup import join_tokens
 from discovery.client import profile
 from discovery.host.agent.files import loader as definitions
 from discovery.integrations.hooks.cni_protocol import decode_config
-from discovery.integrations.syncs.commands.common import login_source
 from discovery.security import ca
+from harness.checkers.saved_files import SAVED, assert_same_result
 
 AUTHORITY = ca.new_authority("test", 1, time.time())
 NODE = ca.issue(AUTHORITY, ca.Subject("n1"), 1, time.time())
 JSON = '{\n"service": {"name": "web", "port": 80}\n}\n'
 JOIN_TOKEN = join_token.encode(join_token.JoinToken("node", ("https://127.0.0.1:1",), "ab" * 32, "a.b"))
-SAVED: dict[str, Callable[[str], str]] = {
-    "crlf": lambda text: text.replace("\n", "\r\n"),
-    "mark": lambda text: "\ufeff" + text,
-    "whitespace": lambda text: "\n" + "".join(f" \t{line} \t\n" for line in text.splitlines()) + "\n\n",
-    "no final newline": lambda text: text.rstrip("\n"),
-    "all": lambda text: "\ufeff" + SAVED["crlf"](SAVED["whitespace"](text)),
-}
 
 
 def read_services(path: Path) -> object:
@@ -68,7 +61,6 @@ FILES: dict[str, tuple[str, Callable[[Path], Any]]] = {
     "token-renewed": ("abc.def\n", lambda path: client_tls.read_token(path, "previous")),
     "token-join": (f"{JOIN_TOKEN}\n", lambda path: join_tokens.read(None, str(path), "UNSET")),
     "token-kubernetes": ("abc.def\n", read_kubernetes_token),
-    "password": ("pass wörd\n", lambda path: login_source("user", path)()),
     "tsig.key": (
         'key "a" {\nalgorithm hmac-sha256;\nsecret "MDEyMzQ1Njc4OWFiY2RlZg==";\n};\n',
         lambda path: tsig_keyfile.load("a", str(path)),
@@ -87,26 +79,20 @@ FILES: dict[str, tuple[str, Callable[[Path], Any]]] = {
 @pytest.mark.parametrize("variant", SAVED)
 @pytest.mark.parametrize("name", FILES)
 def test_file_gives_the_same_result_however_it_was_saved(name, variant, tmp_path) -> None:
-    (text, read), path = FILES[name], tmp_path / name
-    path.write_bytes(text.encode())
-    expected = read(path)
-    assert expected
-    path.write_bytes(SAVED[variant](text).encode())
-    assert read(path) == expected
+    text, read = FILES[name]
+    assert_same_result(tmp_path / name, text, read, variant)
 
 
 @pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be"])
 @pytest.mark.parametrize("name", FILES)
 def test_utf16_is_read_or_the_error_names_the_encoding(name: str, encoding: str, tmp_path: Path) -> None:
     (text, read), path = FILES[name], tmp_path / name
-    path.write_bytes(text.encode())
-    expected = read(path)
-    path.write_bytes(SAVED["all"](text).encode(encoding))
     if name in ("secret", "native-body", "consul-body"):
+        path.write_bytes(SAVED["all"](text).encode(encoding))
         with pytest.raises(Exception, match=r"(?i)UTF-8"):
             read(path)
     else:
-        assert read(path) == expected
+        assert_same_result(path, text, read, "all", encoding)
 
 
 @pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be", "utf-32"])

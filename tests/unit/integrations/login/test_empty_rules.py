@@ -7,7 +7,7 @@ from discovery.base.command import SetService
 from discovery.base.model import Service
 from discovery.base.reserved_keys.issuer_record import Issuer
 from discovery.cluster.store import Store
-from discovery.daemon.node.empty_rules import login_condition
+from discovery.integrations.login.empty_rules import login_condition
 from harness.api.registry import MemoryRegistry
 
 
