@@ -14,6 +14,9 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import quote
 
+import msgspec
+
+from discovery.api.schema.responses.syncs import Syncs
 from discovery.base import limits
 from discovery.base.access import mesh
 from discovery.base.config.addresses import parse_ip
@@ -440,7 +443,7 @@ class Collector:
                 facts.outcomes = policy.query_outcomes(facts, self._default_min_healthy_ppm)
             self._results([instance["id"] for instance in instances.listed(facts) if not instance.get("site")])
         if any(site["stale"] for site in facts.sites.values()) or any("mirror" in each for each in facts.instances):
-            facts.stale_syncs = syncs.stale(self._get(syncs.PATH))
+            facts.stale_syncs = syncs.stale(msgspec.convert(self._get(syncs.PATH), Syncs | None))
         if is_name(found.namespace) and is_name(found.service) and not facts.other_site:
             query = {"namespace": found.namespace, "service": found.service, "limit": EVENTS_MAX}
             facts.events = self._list(http.path("events"), "events", **query)

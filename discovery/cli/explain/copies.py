@@ -1,27 +1,27 @@
 """Describe the hosts of the services in ``/api/v1/projects``, and the commands that change their roles. No I/O."""
 
-from collections.abc import Mapping
-from typing import Any, Final
+from typing import Final
 
 from discovery.base.model import REPLICATED
+lazy from discovery.api.schema.responses.projects import ServiceHosts
 
 STILL_RUNS: Final = "An inactive copy keeps running its own work, and its host and its published ports still reach it."
 
 
-def mode(service: Mapping[str, Any]) -> str | None:
+def mode(service: ServiceHosts) -> str | None:
     """Return a service's active host, or why it has none."""
-    if service["is_unconfirmed"]:
+    if service.is_unconfirmed:
         return "unconfirmed"
-    return "replicated" if service["active_host"] == REPLICATED else service["active_host"]
+    return "replicated" if service.active_host == REPLICATED else service.active_host
 
 
-def describe(service: Mapping[str, Any]) -> str:
+def describe(service: ServiceHosts) -> str:
     """List a service's hosts, each with its role and status."""
     described = []
-    for copy in service["copies"]:
-        status = copy["status"] or "not running"
-        state = copy["role"] if copy["role"] == "apart" else f"{copy['role']}, {status.replace('_', ' ')}"
-        described.append(f"{copy['host'] or 'no host'} ({state})")
+    for copy in service.copies:
+        status = copy.status or "not running"
+        state = copy.role if copy.role == "apart" else f"{copy.role}, {status.replace('_', ' ')}"
+        described.append(f"{copy.host or 'no host'} ({state})")
     return ", ".join(described) or "none"
 
 

@@ -8,7 +8,10 @@ from http import HTTPStatus
 from typing import Any, Final
 
 import click
+import msgspec
 
+from discovery.api.schema.responses.instances import InstanceView
+from discovery.api.schema.responses.syncs import Syncs
 from discovery.base import limits
 from discovery.base.model import CONTAINER_NAME, STATUSES
 from discovery.base.naming import sites
@@ -169,7 +172,7 @@ def instances(
     if status and status not in STATUSES:
         filters.append(listing.UI_STATUSES[status])
     if meta:
-        filters.append(lambda each: all(each["meta"].get(key) == value for key, value in meta))
+        filters.append(lambda each: all(each.meta.get(key) == value for key, value in meta))
     narrowing = {"host": host, "meta": "=".join(meta[0]) if meta else None}
     narrowing |= {"address": address, "service_address": "true"}
     if status in ("warning", "critical", "drained"):
@@ -179,15 +182,15 @@ def instances(
         target, instance_id = targets.instance_or_service(service, instance_id, namespace)
         target = target._replace(namespace=_at_site(client, target.namespace, site))
         if instance_id:
-            filters.append(lambda each: each["id"] == instance_id)
+            filters.append(lambda each: each.id == instance_id)
         narrowing["id"] = instance_id
     elif is_given("namespace"):
         only = _at_site(client, namespace.lower(), site)
-        filters.append(lambda each: each["namespace"] == only)
+        filters.append(lambda each: each.namespace == only)
         narrowing["namespace"] = only
     elif site:
         only = sites.split(_at_site(client, "default", site))[1]
-        filters.append(lambda each: sites.split(each["namespace"])[1] == only)
+        filters.append(lambda each: sites.split(each.namespace)[1] == only)
         narrowing["site"] = only or None
     if host is not None:
         filters.append(listing.on_host(client, host))
@@ -196,11 +199,13 @@ def instances(
 
     body = _matching(client, target, {**query, **narrowing}, filters)
     if address is not None:
-        listing.refuse_ambiguous(address, body["instances"])
+        listing.refuse_ambiguous(address, msgspec.convert(body["instances"], list[InstanceView]))
     if as_json:
         output.print_json(body)
         return
-    listing.add_reasons(client, body["instances"])
+    reasons = listing.reasons(client, msgspec.convert(body["instances"], list[InstanceView]))
+    for each in body["instances"]:
+        each["reason"] = reasons.get(output.instance_name(each))
     click.echo(_instance_table(_with_origins(client, body["instances"])))
     if target and not body["instances"]:
         listing.hint_if_unknown(client, target)
@@ -219,7 +224,9 @@ def _matching(
     found = []
     limit = query["limit"] or limits.LIST_LIMIT_DEFAULT
     while True:
-        found += [each for each in body["instances"] if all(passes(each) for passes in filters)]
+        found += [
+            each for each in body["instances"] if all(passes(msgspec.convert(each, InstanceView)) for passes in filters)
+        ]
         if not filters or len(found) >= limit or "next" not in body:
             break
         query = {**query, "after": body["next"], "limit": limits.LIST_LIMIT_MAX}
@@ -244,7 +251,7 @@ def _instance_table(entries: Sequence[Mapping[str, Any]]) -> str:
 def _optional_cells(instance: Mapping[str, Any]) -> dict[str, str | None]:
     meta = instance.get("meta", {})
     return {
-        "host": listing.host_of(instance) or None,
+        "host": listing.host_of(msgspec.convert(instance, InstanceView)) or None,
         "tags": ",".join(instance["tags"]),
         "container": meta.get(CONTAINER_NAME),
         "cluster_address": meta.get(CLUSTER_ADDRESS),
@@ -255,7 +262,7 @@ def _with_origins(client: http.Client, entries: Sequence[dict[str, Any]]) -> Seq
     """Add ``origin`` to the mirrored instances. If the client may not list the syncs, none is marked as stale."""
     if mirrored := [instance for instance in entries if "mirror" in instance]:
         response = client.get(syncs.PATH)
-        stale = syncs.stale(response.json() if response.ok else None)
+        stale = syncs.stale(msgspec.convert(response.json(), Syncs) if response.ok else None)
         for instance in mirrored:
             sync = instance["mirror"]["sync"]
             instance["origin"] = f"{sync} (stale)" if sync in stale else sync

@@ -6,7 +6,9 @@ from http import HTTPStatus
 from typing import Any, Final, NamedTuple
 
 import click
+import msgspec
 
+from discovery.api.schema.responses.instances import InstanceView
 from discovery.base.model import OWN_SERVICE, HoldKind
 from discovery.base.naming import sites
 from discovery.base.traffic import reach
@@ -446,12 +448,21 @@ def _select(
             return [output.require_success(response).json()]
         instances = [*_list(client, target.path("instances"), narrowing), *absent]
     if host is not None:
-        instances = list(filter(listing.on_host(client, host), instances))
+        is_on_host = listing.on_host(client, host)
+        instances = [each for each in instances if is_on_host(_view(each))]
     if address is not None:
-        instances = list(filter(listing.at_address(address), _with_former_addresses(client, instances)))
+        is_at_address = listing.at_address(address)
+        instances = [each for each in _with_former_addresses(client, instances) if is_at_address(_view(each))]
     if place := address or host:  # --host accepts an address too
-        listing.refuse_ambiguous(place.strip(), instances)
+        listing.refuse_ambiguous(place.strip(), list(map(_view, instances)))
     return instances
+
+
+def _view(instance: Mapping[str, Any]) -> InstanceView:
+    """Convert an instance, or a stand-in with its fewer fields."""
+    blank: dict[str, object] = {"ports": (), "tags": (), "dns": (), "meta": {}, "weight": 0, "priority": 0}
+    blank |= {"hostname": None, "dns_ttl": None, "lease": None, "created_revision": 0, "revision": 0}
+    return msgspec.convert(blank | {key: value for key, value in instance.items() if value is not None}, InstanceView)
 
 
 def _with_former_addresses(client: http.Client, instances: Sequence[Mapping[str, Any]]) -> Iterator[Mapping[str, Any]]:

@@ -7,34 +7,39 @@ import contextlib
 import functools
 from collections.abc import Callable, Mapping, Sequence
 from http import HTTPStatus
-from typing import Any, Final
+from typing import Final
 
+import msgspec
+
+from discovery.api.schema.responses.instances import InstanceView
 from discovery.base import limits
 from discovery.base.model import CONTAINER_HOST, STATUSES
 from discovery.base.naming import environments
 from discovery.base.traffic.reach import CLUSTER_ADDRESS, CONTAINER_ID, HOST_ADDRESS
 from discovery.base.validation import address_rules
 from discovery.cli.common import options, output
+from discovery.cli.common.decoding import decode
 from discovery.client import http
 from discovery.client.service_names import Service
+lazy from discovery.api.schema.responses.agents import Agents
 lazy from discovery.cli.explain import collect, diagnosis, instances
 
-Filter = Callable[[Mapping[str, Any]], bool]
+Filter = Callable[[InstanceView], bool]
 
 EXPLAINED_SERVICES_MAX: Final = 20
 REASON_CHARS_MAX: Final = 120
 _NAMED_HOSTS_MAX: Final = 10
 UI_STATUSES: Final[Mapping[str, Filter]] = {
-    "passing": lambda instance: instance["status"] == "ready" and not _has_doubt(instance),
-    "warning": lambda instance: instance["status"] == "ready" and _has_doubt(instance),
-    "critical": lambda instance: instance["status"] == "not_ready",
-    "drained": lambda instance: instance["status"] in ("draining", "maintenance"),
+    "passing": lambda instance: instance.status == "ready" and not _has_doubt(instance),
+    "warning": lambda instance: instance.status == "ready" and _has_doubt(instance),
+    "critical": lambda instance: instance.status == "not_ready",
+    "drained": lambda instance: instance.status in ("draining", "maintenance"),
 }
 STATUS_WORDS: Final = (*STATUSES, *UI_STATUSES)
 
 
-def _has_doubt(instance: Mapping[str, Any]) -> bool:
-    return bool(instance.get("warning") or instance.get("suspect"))
+def _has_doubt(instance: InstanceView) -> bool:
+    return bool(instance.warning or instance.suspect)
 
 
 def on_host(client: http.Client, host: str) -> Filter:
@@ -47,15 +52,15 @@ def on_host(client: http.Client, host: str) -> Filter:
         if not response.ok:
             output.hint("the agents cannot be listed, so instances that name no host are left out")
             return set()
-        return {agent["address"] for agent in response.json()["agents"] if agent["name"] == host}
+        return {agent.address for agent in decode(response, Agents).agents if agent.name == host}
 
-    def is_on_host(instance: Mapping[str, Any]) -> bool:
-        if host in instance["addresses"] or host == instance.get("meta", {}).get(HOST_ADDRESS):
+    def is_on_host(instance: InstanceView) -> bool:
+        if host in instance.addresses or host == instance.meta.get(HOST_ADDRESS):
             return True
-        named: str | None = instance.get("host") or instance.get("node")
+        named = instance.host or instance.node
         if named:
             return named.lower() == host
-        return not agent_addresses().isdisjoint(instance["addresses"])
+        return not agent_addresses().isdisjoint(instance.addresses)
 
     return is_on_host
 
@@ -69,31 +74,30 @@ def wanted_address(text: str) -> str:
 def at_address(address: str) -> Filter:
     """Return a test for the instances that ``?address=`` finds. They must be listed with their service addresses."""
 
-    def is_at_address(instance: Mapping[str, Any]) -> bool:
-        meta = instance.get("meta", {})
-        others = (meta.get(CLUSTER_ADDRESS), meta.get(HOST_ADDRESS), instance.get("service_address"))
-        return address in instance["addresses"] or address in others
+    def is_at_address(instance: InstanceView) -> bool:
+        meta = instance.meta
+        others = (meta.get(CLUSTER_ADDRESS), meta.get(HOST_ADDRESS), instance.service_address)
+        return address in instance.addresses or address in others
 
     return is_at_address
 
 
-def host_of(instance: Mapping[str, Any]) -> str:
+def host_of(instance: InstanceView) -> str:
     """Return the name of an instance's host, or "". A container has one even if its host has no agent."""
-    host: str = instance.get("host") or instance.get("meta", {}).get(CONTAINER_HOST, "")
-    return host
+    return instance.host or instance.meta.get(CONTAINER_HOST, "")
 
 
-def refuse_ambiguous(address: str, instances: Sequence[Mapping[str, Any]]) -> None:
+def refuse_ambiguous(address: str, instances: Sequence[InstanceView]) -> None:
     """Exit if containers on several hosts have registered an address. Every host has its own 172.17.0.2."""
-    containers = [each for each in instances if CONTAINER_ID in each.get("meta", {}) and address in each["addresses"]]
+    containers = [each for each in instances if CONTAINER_ID in each.meta and address in each.addresses]
     by_host = {host_of(container): container for container in containers}
     if len(by_host) < 2:
         return
     places = []
     for host, container in sorted(by_host.items())[:_NAMED_HOSTS_MAX]:
-        cluster_address = container["meta"].get(CLUSTER_ADDRESS)
+        cluster_address = container.meta.get(CLUSTER_ADDRESS)
         suffix = f" at {cluster_address}" if cluster_address else ""
-        places.append(f"{host} ({output.instance_name(container)}{suffix})")
+        places.append(f"{host} ({output.instance_name(msgspec.to_builtins(container))}{suffix})")
     if len(by_host) > len(places):
         places.append("and more")
     output.fail(
@@ -102,22 +106,25 @@ def refuse_ambiguous(address: str, instances: Sequence[Mapping[str, Any]]) -> No
     )
 
 
-def add_reasons(client: http.Client, entries: Sequence[dict[str, Any]]) -> None:
-    """Add ``reason`` to the instances that are not ready, are suspect or have a warning, in a few requests."""
-    by_service: dict[Service, list[dict[str, Any]]] = {}
+def reasons(client: http.Client, entries: Sequence[InstanceView]) -> dict[str, str]:
+    """Return why instances are not ready, are suspect or have a warning, by their full names. It takes few requests."""
+    found = {}
+    by_service: dict[Service, list[InstanceView]] = {}
     for instance in entries:
-        if instance["status"] != "ready" or _has_doubt(instance):
-            service = Service(instance["namespace"], instance["service"])
-            by_service.setdefault(service, []).append(instance)
-            instance["reason"] = f"see `discovery explain {output.instance_name(instance)}`"
+        if instance.status != "ready" or _has_doubt(instance):
+            by_service.setdefault(Service(instance.namespace, instance.service), []).append(instance)
+            name = output.instance_name(msgspec.to_builtins(instance))
+            found[name] = f"see `discovery explain {name}`"
     for service, members in list(by_service.items())[:EXPLAINED_SERVICES_MAX]:
-        first = {instance["id"]: instance for instance in members[: instances.LISTED_MAX]}
+        first = {instance.id: instance for instance in members[: instances.LISTED_MAX]}
         results = options.read_optional(client, service.path("checks"), id=",".join(first)) or {}
         recent = options.read_optional(client, http.path("events"), namespace=service.namespace, service=service.name)
         events = recent["events"] if recent else []
         for result in results.get("instances", ()):
-            _, reason = instances.why(first[result["id"]], result, events)
-            first[result["id"]]["reason"] = output.shortened(reason, REASON_CHARS_MAX)
+            view = msgspec.to_builtins(first[result["id"]])
+            _, reason = instances.why(view, result, events)
+            found[output.instance_name(view)] = output.shortened(reason, REASON_CHARS_MAX)
+    return found
 
 
 def environment_hint(client: http.Client, namespace: str) -> str:

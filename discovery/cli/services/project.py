@@ -5,7 +5,9 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 import click
+import msgspec
 
+from discovery.api.schema.responses.projects import ServiceHosts
 from discovery.base.model import REPLICATED, is_name
 from discovery.base.naming import environments
 from discovery.base.syntax import inputs
@@ -58,7 +60,10 @@ def show(as_json: bool, client: http.Client) -> None:
     for each in body["projects"]:
         owner = "shared" if each["is_shared"] else each["host"]
         services = [service for service in body["services"] if service["namespace"] == each["name"]]
-        cells = [(service["name"], copies.mode(service), copies.describe(service)) for service in services]
+        cells = [
+            (each.name, copies.mode(each), copies.describe(each))
+            for each in msgspec.convert(services, list[ServiceHosts])
+        ]
         rows += [(each["name"], owner, *cell) for cell in cells or [("", None, "")]]
     table = output.table(("PROJECT", "BELONGS TO", "SERVICE", "ACTIVE HOST", "COPIES"), rows)
     output.show(body, table if rows else "there are no Compose projects", as_json)
@@ -98,7 +103,8 @@ def share(
 
     listing = options.read(client, PATH, consistency="strong")
     services = [each for each in listing["services"] if each["namespace"] == name]
-    modes = [f"  {each['name']}: {copies.mode(each)}" for each in services]  # the hosts report their roles later
+    # The hosts report their roles later.
+    modes = [f"  {each['name']}: {copies.mode(msgspec.convert(each, ServiceHosts))}" for each in services]
     output.show({"shared": name}, "\n".join([f"{name} is shared", *modes]), as_json)
     if found is None:
         _hint_at_similar(name, [each["name"] for each in listing["projects"]])
@@ -154,7 +160,11 @@ def _find(listing: Mapping[str, Any], name: str) -> Mapping[str, Any] | None:
 
 
 def _services(listing: Mapping[str, Any], name: str) -> list[str]:
-    return [f"  {each['name']}: {copies.describe(each)}" for each in listing["services"] if each["namespace"] == name]
+    return [
+        f"  {each['name']}: {copies.describe(msgspec.convert(each, ServiceHosts))}"
+        for each in listing["services"]
+        if each["namespace"] == name
+    ]
 
 
 def _confirm(lines: Sequence[str], action: str, yes: bool) -> None:

@@ -3,6 +3,9 @@
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
+import msgspec
+
+from discovery.api.schema.responses.projects import ServiceHosts
 from discovery.base.text import brief
 from discovery.cli.explain import copies
 from discovery.cli.explain.cluster.facts import ClusterFacts, Finding
@@ -19,9 +22,8 @@ def check_copies(facts: ClusterFacts) -> Iterator[Finding]:
 def _check_service(service: Mapping[str, Any], failed: Collection[str]) -> Iterator[Finding]:
     name = f"{service['name']}.{service['namespace']}"
     if service["is_unconfirmed"]:
-        what = (
-            f"sends the calls for {name} to every host that has it, as before the upgrade: {copies.describe(service)}"
-        )
+        hosts = copies.describe(msgspec.convert(service, ServiceHosts))
+        what = f"sends the calls for {name} to every host that has it, as before the upgrade: {hosts}"
         remedy = (
             f"if they are replicas, run `discovery service set {name} --replicated`; "
             f"if only one has the data, run `discovery service promote {name} --host HOST`"

@@ -2,17 +2,6 @@
 
 import pytest
 
-UNKNOWN = (400, {"errors": [{"field": "host", "rule": "is unknown"}]})
-NO_HOLDS = (404, {})
-
-
-def instance(id, host):
-    names = {"namespace": "default", "service": "web", "id": id}
-    return names | {"host": host, "addresses": ["10.0.0.1"], "status": "ready", "lease": None}
-
-
-MINE, OTHER = instance("mine", "h1"), instance("other", "h2")
-
 
 @pytest.mark.parametrize(
     ("arguments", "query"),
@@ -26,7 +15,7 @@ MINE, OTHER = instance("mine", "h1"), instance("other", "h2")
     ],
 )
 def test_instances_sends_its_filter_in_one_request(server, cli, arguments, query):
-    server.respond_with((200, {"instances": []}))
+    server.respond_with((200, {"instances": [], "revision": 1}))
     assert cli("instances", "--json", *arguments.split()).exit_code == 0
     [request] = server.requests
     assert set(request.path.partition("/instances?")[2].split("&")) == {query, "service_address=true"}
