@@ -5,12 +5,13 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from harness.api.interfaces import offered
+from harness.api.mounted import if_mounted
 from harness.sim.agent_clients import Sender
 from harness.sim.hosts import Machine
 from harness.sim.invariants import Violation
 
 SERVICE: Final = "changing"
-APIS: Final = ("native", "consul", "eureka")
+APIS: Final = ("native", "consul", *if_mounted("eureka", "eureka"))
 _SUBNET: Final = "127.1.0."  # every host may declare a loopback address
 _TTL_S: Final = 600  # so that the applications need no heartbeats
 _TIMEOUT_S: Final = 30.0
