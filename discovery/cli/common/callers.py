@@ -2,30 +2,23 @@
 
 import contextlib
 import time
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable
 from http import HTTPStatus
-from typing import Any, Final
+from typing import Final
 
 import click
 
 from discovery.base.system import threads
 from discovery.base.text import brief
-from discovery.cli.common import output
+from discovery.cli.common import decoding, output
 from discovery.client import http
 from discovery.client.service_names import Service
-
-Row = Mapping[str, Any]
-"""The calls of one caller to one port of a service, as the API returns them."""
+lazy from discovery.api.schema.responses.calls import Calls, CallView
 
 PATH: Final = http.path("calls")
 WAIT_S: Final = 0.8  # a node waits 0.5 s for another one that has just failed
 LISTED_MAX: Final = 10
 UNKNOWN: Final = "the server did not name the callers; see `discovery calls`"
-_GAPS: Final = {
-    "silent_hosts": "that did not answer",
-    "truncated_hosts": "whose counts have reached their bound",
-    "uncounted_hosts": "that have no container network, and count nothing",
-}
 _DENIALS: Final = {
     "private": "the project is private",
     "other_network": "no shared network",
@@ -34,20 +27,18 @@ _DENIALS: Final = {
 _REASONS: Final = _DENIALS | {"no_instance": "no ready instance", "closed": "nothing listens"}
 
 
-def read_briefly(client: http.Client, path: str, **query: object) -> Any:
-    """Return a body, ``{}`` if the server is too old for the path, or ``None`` after an error or :data:`WAIT_S`."""
-    bodies = []
+def read_briefly(client: http.Client, path: str, **query: object) -> http.Response | None:
+    """Return the response to a GET request, or ``None`` if none arrives within :data:`WAIT_S`."""
+    responses = []
 
     def fetch(url: str) -> None:
         # This thread may outlive the command's client, so it has its own.
         own = http.Client(client.server_list, client.token, client.timeout_s)
         with own, contextlib.suppress(http.Unreachable, ValueError):
-            response = own.get(url)
-            if response.ok or response.status == HTTPStatus.NOT_FOUND:
-                bodies.append(response.json() if response.ok else {})
+            responses.append(own.get(url))
 
     threads.run_each(fetch, [http.with_query(path, query)], WAIT_S)
-    return bodies[0] if bodies else None
+    return responses[0] if responses else None
 
 
 def note_affected(client: http.Client, services: Iterable[Service]) -> None:
@@ -56,17 +47,19 @@ def note_affected(client: http.Client, services: Iterable[Service]) -> None:
         note_selected(client, lambda rows: [row for row in rows if callee(row) in wanted], **narrowing(wanted))
 
 
-def note_selected(client: http.Client, select: Callable[[list[Row]], list[Row]], **query: object) -> None:
+def note_selected(client: http.Client, select: Callable[[list[CallView]], list[CallView]], **query: object) -> None:
     """Like :func:`note_affected`, for the calls that ``select`` returns. It never says that there is no caller."""
     if click.get_current_context().params.get("as_json"):  # no person reads this
         return
-    if (body := read_briefly(client, PATH, **query)) is None:
+    response = read_briefly(client, PATH, **query)
+    if response is not None and response.status == HTTPStatus.NOT_FOUND:
+        return
+    if (body := decoding.decode_optional(response, Calls)) is None:
         output.hint(UNKNOWN)
         return
     # A caller that finds no instance depends on the service, unlike one that was never let in.
-    rows = body.get("calls", ())
-    admitted = [row for row in rows if row["connections"] > sum(row["reasons"].get(why, 0) for why in _DENIALS)]
-    by_service: dict[Service, dict[str, Row]] = {}
+    admitted = [row for row in body.calls if row.connections > _denied(row)]
+    by_service: dict[Service, dict[str, CallView]] = {}
     for row in latest_first(select(admitted)):
         by_service.setdefault(callee(row), {}).setdefault(name(row), row)
     for service, latest in sorted(by_service.items())[:LISTED_MAX]:
@@ -74,9 +67,13 @@ def note_selected(client: http.Client, select: Callable[[list[Row]], list[Row]],
         output.note(f"note: this affects the callers of {service}: {names}")
     if len(by_service) > LISTED_MAX:
         output.note(f"note: this also affects the callers of {brief(map(str, sorted(by_service)[LISTED_MAX:]))}")
-    warn_of_gaps(body, ["silent_hosts", "truncated_hosts"])
+    warn_of_gaps(body, with_uncounted=False)
     if by_service:
         output.hint("not every call is counted; see `discovery calls`")
+
+
+def _denied(row: CallView) -> int:
+    return sum(count for why, count in row.reasons.items() if why in _DENIALS)
 
 
 def narrowing(services: Collection[Service]) -> dict[str, str | None]:
@@ -87,46 +84,49 @@ def narrowing(services: Collection[Service]) -> dict[str, str | None]:
     return {"namespace": first.namespace, "service": None if others else first.name}
 
 
-def warn_of_gaps(body: Mapping[str, Any], fields: Iterable[str] = _GAPS) -> None:
+def warn_of_gaps(body: Calls, *, with_uncounted: bool = True) -> None:
     """Name the hosts whose calls an answer lacks."""
-    for field in fields:
-        if hosts := body.get(field):
-            output.warn(f"calls are missing from the hosts {_GAPS[field]}: {brief(hosts, LISTED_MAX)}")
+    gaps = {"that did not answer": body.silent_hosts, "whose counts have reached their bound": body.truncated_hosts}
+    if with_uncounted:
+        gaps["that have no container network, and count nothing"] = body.uncounted_hosts
+    for description, hosts in gaps.items():
+        if hosts:
+            output.warn(f"calls are missing from the hosts {description}: {brief(hosts, LISTED_MAX)}")
 
 
-def table(rows: Iterable[Row]) -> str:
+def table(rows: Iterable[CallView]) -> str:
     """Format calls. The called address stands for a service that is unknown."""
     cells = []
     for row in rows:
-        service = callee(row) if row["service"] else row["address"]
-        refused = ", ".join(f"{count:,} ({_REASONS.get(why, why)})" for why, count in row["reasons"].items())
-        hosts = brief(row["hosts"], 3)
-        cells.append((service, name(row), hosts, row["port"], f"{row['connections']:,}", last_seen(row), refused or 0))
+        service = callee(row) if row.service else row.address
+        refused = ", ".join(f"{count:,} ({_REASONS.get(why, why)})" for why, count in row.reasons.items())
+        hosts = brief(row.hosts, 3)
+        cells.append((service, name(row), hosts, row.port, f"{row.connections:,}", last_seen(row), refused or 0))
     return output.table(("SERVICE", "CALLER", "HOSTS", "PORT", "CONNECTIONS", "LAST SEEN", "REFUSED"), cells)
 
 
-def latest_first(rows: Iterable[Row]) -> list[Row]:
+def latest_first(rows: Iterable[CallView]) -> list[CallView]:
     """Sort calls by the time of their last connection."""
-    return sorted(rows, key=lambda row: -row["last_seen_ms"])
+    return sorted(rows, key=lambda row: -row.last_seen_ms)
 
 
-def callee(row: Row) -> Service:
+def callee(row: CallView) -> Service:
     """Return the called service."""
-    return Service(row["namespace"], row["service"])
+    return Service(row.namespace, row.service)
 
 
-def name(row: Row) -> str:
+def name(row: CallView) -> str:
     """Name a caller as exactly as its host could."""
-    caller = row["caller"]
-    if caller["kind"] == "service":
-        return f"{caller['namespace']}/{caller['service']}".removesuffix("/")
-    hosts = brief(row["hosts"])
-    return {"host": f"host {hosts}", "container": f"container on {hosts}"}.get(caller["kind"], "hidden service")
+    caller = row.caller
+    if caller.kind == "service":
+        return f"{caller.namespace}/{caller.service}".removesuffix("/")
+    hosts = brief(row.hosts)
+    return {"host": f"host {hosts}", "container": f"container on {hosts}"}.get(caller.kind, "hidden service")
 
 
-def last_seen(row: Row) -> str:
+def last_seen(row: CallView) -> str:
     """Format the age of the last connection in its largest unit."""
-    age_s = max(time.time() - row["last_seen_ms"] / 1000, 0)  # the caller's host has its own clock
+    age_s = max(time.time() - row.last_seen_ms / 1000, 0)  # the caller's host has its own clock
     for unit, unit_s in (("d", 86_400), ("h", 3_600), ("min", 60)):
         if age_s >= unit_s:
             return f"{age_s // unit_s:.0f} {unit} ago"

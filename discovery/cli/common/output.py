@@ -5,12 +5,14 @@ import json
 import os
 import stat
 import sys
+import types
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from http import HTTPStatus
-from typing import Any, Final, NoReturn
+from typing import Any, Final, NoReturn, Protocol
 
 import click
+import msgspec
 
 from discovery.base import limits
 from discovery.base.retry.server_list import staleness_s
@@ -19,6 +21,7 @@ from discovery.cli.common import progress
 from discovery.client.http import Response
 from discovery.client.problem import format_problem
 from discovery.client.protocol import OUTCOME_UNKNOWN
+lazy from discovery.api.schema.responses.services import PortView
 lazy from discovery.base.system import log
 
 TOKEN_NOTE: Final = "discovery.token_note"  # noqa: S105 -- a key, not a secret
@@ -57,6 +60,34 @@ _COLORS: Final = {
     **dict.fromkeys(("draining", "maintenance", "degraded", "incomplete", "stale"), "yellow"),
     **dict.fromkeys(("not_ready", "down", "failed", "disconnected", "no"), "red"),
 }
+
+
+class Named(Protocol):
+    """A part of a response that is about one instance."""
+
+    @property
+    def namespace(self) -> str:
+        """The namespace of its service."""
+
+    @property
+    def service(self) -> str:
+        """The name of its service."""
+
+    @property
+    def id(self) -> str:
+        """Its id within that service."""
+
+
+class Addressed(Protocol):
+    """An instance with its addresses."""
+
+    @property
+    def addresses(self) -> Sequence[str]:
+        """IP addresses, or one host name."""
+
+    @property
+    def networks(self) -> Sequence[str | None] | msgspec.UnsetType | None:
+        """The network of each address, if any has one."""
 
 
 def colored(status: str) -> str:
@@ -99,26 +130,32 @@ def shortened(text: str, chars_max: int) -> str:
     return text if len(text) <= chars_max else f"{text[: chars_max - 1]}…"
 
 
-def instance_name(instance: Mapping[str, Any]) -> str:
+def instance_name(instance: Named | Mapping[str, Any]) -> str:
     """Format the full name of an instance, which the commands also accept as an argument."""
-    return f"{instance['namespace']}/{instance['service']}/{instance['id']}"
+    if isinstance(instance, Mapping):
+        return f"{instance['namespace']}/{instance['service']}/{instance['id']}"
+    return f"{instance.namespace}/{instance.service}/{instance.id}"
 
 
-def addresses(instance: Mapping[str, Any]) -> str:
+def addresses(instance: Addressed | Mapping[str, Any]) -> str:
     """Format an instance's addresses as ``10.0.0.7``, or ``10.1.0.7@blue`` for an address on a network."""
-    ips = instance["addresses"]
-    networks = instance.get("networks") or [None] * len(ips)
+    if isinstance(instance, Mapping):
+        instance = types.SimpleNamespace({"networks": None, **instance})
+    ips = instance.addresses
+    networks = instance.networks or [None] * len(ips)
     return ",".join(ip if network is None else f"{ip}@{network}" for ip, network in zip(ips, networks, strict=False))
 
 
-def ports(ports: Sequence[dict[str, Any]]) -> str:
+def ports(ports: Iterable[PortView | Mapping[str, Any]]) -> str:
     """Format ports as ``http=8080`` or ``dns=53/udp``."""
-    return ",".join(
-        (f"{port['name']}=" if port.get("name") else "")
-        + str(port["port"])
-        + ("" if port.get("protocol", "tcp") == "tcp" else f"/{port['protocol']}")
-        for port in ports
-    )
+    defaults = {"name": None, "protocol": "tcp"}
+    return ",".join(_port(PortView(**{**defaults, **port}) if isinstance(port, Mapping) else port) for port in ports)
+
+
+def _port(port: PortView) -> str:
+    name = f"{port.name}=" if port.name else ""
+    protocol = "" if port.protocol == "tcp" else f"/{port.protocol}"
+    return f"{name}{port.port}{protocol}"
 
 
 def timestamp(value: object) -> str | None:

@@ -9,10 +9,12 @@ from typing import Any, Final
 import click
 
 from discovery.base import limits
-from discovery.cli.common import callers, options, output
+from discovery.cli.common import callers, decoding, options, output
 from discovery.cli.common.command import Command
 from discovery.client import http
 from discovery.client.service_names import Service
+lazy from discovery.api.schema.responses.calls import CallView
+lazy from discovery.api.schema.responses.instances import Instances
 lazy from discovery.base.reserved_keys import openings
 lazy from discovery.base.traffic import projects
 lazy from discovery.base.traffic.projects import EVERY
@@ -102,34 +104,37 @@ def close_target(target: str, caller: str, as_json: bool, client: http.Client) -
 
 
 def _needing(
-    client: http.Client, rows: Sequence[callers.Row], closed: tuple[str, str], remaining: Sequence[Mapping[str, str]]
-) -> list[callers.Row]:
+    client: http.Client, rows: Sequence[CallView], closed: tuple[str, str], remaining: Sequence[Mapping[str, str]]
+) -> list[CallView]:
     """Return the calls that only the closed opening allowed: no label, open port, network or other opening does."""
-    rows = [row for row in rows if closed[1] in (projects.EVERY, row["caller"]["project"])]
-    rows = [row for row in rows if row["connections"] > row["refused"]]
+    rows = [row for row in rows if closed[1] in (projects.EVERY, row.caller.project)]
+    rows = [row for row in rows if row.connections > row.refused]
     if not rows:
         return []
     namespace = callers.narrowing({callers.callee(row) for row in rows}).get("namespace") or None
-    page = callers.read_briefly(client, http.path("instances"), namespace=namespace, limit=limits.LIST_LIMIT_MAX)
-    if not page:
+    response = callers.read_briefly(client, http.path("instances"), namespace=namespace, limit=limits.LIST_LIMIT_MAX)
+    page = decoding.decode_optional(response, Instances)
+    if page is None:
         output.hint(callers.UNKNOWN)
         return []
     containers: dict[Service, dict[str, projects.PrivateContainer]] = {}
-    for each in page["instances"]:
-        if container := projects.from_meta(each["meta"]):
-            containers.setdefault(callers.callee(each), {})[each.get("host", "")] = container
+    for each in page.instances:
+        if container := projects.from_meta(each.meta):
+            containers.setdefault(Service(each.namespace, each.service), {})[each.host or ""] = container
     after = [projects.Opening(each["target"], each["caller"]) for each in remaining]
 
-    def is_needing(row: callers.Row) -> bool:
-        caller = row["caller"]
+    def is_needing(row: CallView) -> bool:
+        caller = row.caller
         servers = containers.get(callers.callee(row), {})
-        if not servers or (caller["kind"] == "host" and row["hosts"] == list(servers)):  # a host reaches its own
+        if not servers or (caller.kind == "host" and row.hosts == list(servers)):  # a host reaches its own
             return False
         server = next(iter(servers.values()))
         # Networks matter only within a project. A caller without an instance is assumed to share one.
-        networks = next(iter(containers.get(callers.callee(caller), servers).values())).group.networks
-        group = projects.CallerGroup(caller["project"], networks) if caller["project"] else None
-        is_refused = projects.decide(group, server, row["port"], after) not in projects.ALLOWING
+        networks = next(
+            iter(containers.get(Service(caller.namespace, caller.service), servers).values())
+        ).group.networks
+        group = projects.CallerGroup(caller.project, networks) if caller.project else None
+        is_refused = projects.decide(group, server, row.port, after) not in projects.ALLOWING
         return is_refused and server.opens_every_port(group, [projects.Opening(*closed)]) is not None
 
     return list(filter(is_needing, rows))

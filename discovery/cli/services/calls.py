@@ -7,9 +7,10 @@ from typing import Final
 import click
 
 from discovery.base.naming import environments
-from discovery.cli.common import callers, options, output, targets
+from discovery.cli.common import callers, decoding, options, output, targets
 from discovery.cli.common.command import Command, is_given
 from discovery.client import http
+lazy from discovery.api.schema.responses.calls import Calls, CallView
 
 UNSEEN: Final = (
     "hosts do not see calls that Docker carries on one bridge, or calls to a published port or a program's own address"
@@ -34,12 +35,12 @@ def calls(service: str | None, namespace: str, as_json: bool, client: http.Clien
     response = client.get(http.with_query(callers.PATH, query))
     if response.status == HTTPStatus.NOT_FOUND:
         output.fail(f"{response.server}, or the node behind it, is too old to count calls", hint="upgrade the cluster")
-    body = output.require_success(response).json()
-    rows = body["calls"]
+    body = decoding.decode(output.require_success(response), Calls)
+    rows = body.calls
     if target and not rows and client.get(target.path()).status == HTTPStatus.NOT_FOUND:
         output.fail(f"{target} does not exist", hint=f"`discovery explain {target}` lists similar names")
     if as_json:
-        output.print_json(body)
+        output.print_json(decoding.document(response))
         return
 
     if rows:
@@ -56,21 +57,21 @@ def calls(service: str | None, namespace: str, as_json: bool, client: http.Clien
         output.hint(hint)
 
 
-def _opening_hint(row: callers.Row, now_ms: float) -> str:
+def _opening_hint(row: CallView, now_ms: float) -> str:
     """Say how to let a caller in, if a private project still refuses it. Otherwise return an empty string."""
-    caller = row["caller"]
-    is_current = row["last_refused_ms"] >= max(now_ms - _CURRENT_MS, row["last_seen_ms"] - _REPORT_SKEW_MS)
-    if not (is_current and row["service"] and row["reasons"].get("private")) or caller["kind"] == "hidden":
+    caller = row.caller
+    is_current = row.last_refused_ms >= max(now_ms - _CURRENT_MS, row.last_seen_ms - _REPORT_SKEW_MS)
+    if not (is_current and row.service and row.reasons.get("private")) or caller.kind == "hidden":
         return ""
     service = callers.callee(row)
-    if not caller["project"]:  # only an opening to everyone would let it in
+    if not caller.project:  # only an opening to everyone would let it in
         return (
             f"{service} has refused a caller outside the projects; `discovery explain {service} --from CALLER` says "
             "why, and the label discovery.port opens one port to all callers"
         )
-    *prefix, project = row["namespace"].split(environments.SEPARATOR, 1)
+    *prefix, project = row.namespace.split(environments.SEPARATOR, 1)
     environment = "".join(prefix)
-    if caller["namespace"] != environments.namespace_in(environment, caller["project"]):
+    if caller.namespace != environments.namespace_in(environment, caller.project):
         return ""  # no opening applies between two environments
-    command = f"discovery overlay open {row['service']}.{project} --to {caller['project']}"
-    return f"to let {caller['project']} call {service}, run `{command}`"
+    command = f"discovery overlay open {row.service}.{project} --to {caller.project}"
+    return f"to let {caller.project} call {service}, run `{command}`"

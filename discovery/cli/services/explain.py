@@ -130,7 +130,8 @@ def explain(
     explanation = diagnosis.diagnose(facts)
     calls = None
     if service := explanation.service:
-        calls = callers.read_briefly(client, callers.PATH, namespace=service["namespace"], service=service["name"])
+        response = callers.read_briefly(client, callers.PATH, namespace=service["namespace"], service=service["name"])
+        calls = response.json() if response and response.ok else None
     document = dataclasses.asdict(explanation) | {"callers": calls or None}
     output.show(document, explain_text.render(explanation, calls, verbose=verbose), as_json)
     report = explanation.call or explanation.mesh

@@ -4,6 +4,9 @@ import textwrap
 from collections.abc import Iterable, Iterator
 from typing import Final
 
+import msgspec
+
+from discovery.api.schema.responses.calls import CallView
 from discovery.base.text import brief, printable
 from discovery.cli.common import callers, output
 from discovery.cli.explain import policy
@@ -131,7 +134,7 @@ def _instances(explanation: Explanation) -> Iterator[str]:
 
 
 def _callers(calls: Json) -> Iterator[str]:
-    if rows := callers.latest_first(calls.get("calls", ())):
+    if rows := callers.latest_first(msgspec.convert(calls.get("calls", ()), list[CallView])):
         yield from callers.table(rows[: callers.LISTED_MAX]).split("\n")
         if len(rows) > callers.LISTED_MAX:
             yield f"and {len(rows) - callers.LISTED_MAX:,} more"
