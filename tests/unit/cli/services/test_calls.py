@@ -5,9 +5,11 @@ import time
 
 import pytest
 
+from discovery.api.schema.responses.instances import Instances
 from discovery.base.traffic.projects import CallerGroup, PrivateContainer
 from discovery.cli.common import callers
 from discovery.cli.services import calls
+from harness.api.filled import filled
 
 NOT_FOUND = (404, {"title": "Not Found", "detail": "no such path"})
 
@@ -263,7 +265,7 @@ INSTANCES = [
 def test_close_names_only_the_callers_that_need_the_opening(server, cli, opening, row, is_named):
     target, caller = opening.split()
     remaining = {"openings": [{"target": "*", "caller": "monitoring"}]}
-    server.respond_with((204, b""), (200, remaining), answer(row), (200, {"instances": INSTANCES}))
+    server.respond_with((204, b""), (200, remaining), answer(row), (200, filled(Instances, {"instances": INSTANCES})))
 
     result = cli("overlay", "close", target, "--to", caller)
 
