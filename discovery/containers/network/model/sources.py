@@ -47,6 +47,11 @@ def announced(
     return (*shared, *replicas)[: limits.OVERLAY_CONTAINERS_MAX]
 
 
+def deaf_peers(peers: Iterable[OverlayHost], dead_peers: Container[OverlayHost]) -> list[str]:
+    """Return the names of the hosts that run without their daemon: the cluster misses them, but they answer probes."""
+    return [peer.name for peer in peers if not peer.alive and peer not in dead_peers]
+
+
 class Spread:
     """Which of this host's source addresses the other hosts know. Those in ``recorded`` are from an earlier process."""
 

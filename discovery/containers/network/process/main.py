@@ -8,14 +8,12 @@ It reads and changes the kernel's configuration only after an event, and in a th
 
 import asyncio
 import contextlib
-import itertools
 import logging
 import math
 import signal
 import socket
 import time
-from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -25,17 +23,14 @@ from msgspec.structs import replace
 from discovery import __version__
 from discovery.base import conditions, limits
 from discovery.base.conditions import Condition
-from discovery.base.naming.environments import namespace_in
 from discovery.base.system import process
 from discovery.base.system.saved_copy import SavedCopy
 from discovery.base.system.sd_notify import Notifier
 from discovery.base.system.state_file import StateFile
 from discovery.base.system.tasks import wait_for_event
-from discovery.base.traffic.container_meta import Unmapped
-from discovery.base.traffic.container_names import UNKNOWN_PROJECT
-from discovery.base.traffic.projects import CallerGroup, GroupAddress
+from discovery.base.traffic.projects import GroupAddress
 from discovery.base.traffic.roles import Role, Roles
-from discovery.containers.model import compose, overlay_files
+from discovery.containers.model import overlay_files
 from discovery.containers.model.container import Container, Inspected
 from discovery.containers.model.desired import Options
 from discovery.containers.model.host_roles import HostRoles
@@ -44,11 +39,9 @@ from discovery.containers.model.overlay_files import ClusterAddress, Report, Ser
 from discovery.containers.network.kernel import changes, control
 from discovery.containers.network.kernel.probes import Probes
 from discovery.containers.network.kernel.rules import ALLOWED_MARK
-from discovery.containers.network.model import access, ledger, services, sources
-from discovery.containers.network.model.calls import Situation
-from discovery.containers.network.model.host import HostState, Link
-from discovery.containers.network.model.plan import KernelPlan, Tunnel, closed_bridges, plan_tunnel
-from discovery.containers.network.model.targets import Caller, Target, callers_of, target_of
+from discovery.containers.network.model import installation, ledger, sources
+from discovery.containers.network.model.host import HostState
+from discovery.containers.network.model.plan import KernelPlan, Tunnel, plan_tunnel
 from discovery.containers.network.process import calls, fences, stand_in
 from discovery.containers.network.process.cluster_addresses import ClusterAddresses
 from discovery.containers.network.process.engines import LocalEngine
@@ -100,7 +93,7 @@ class Overlay:
         self._describers: list[tuple[EngineWatcher, tracker.Describe]] = []
         self._on_rules: list[Callable[[], None]] = []
         self._services: Services | None = None  # until the daemon has sent them, the installed ones stay
-        self._planner = services.Planner()
+        self._cache = installation.Cache()
         self._membership = OverlayMembership(
             daemon.client, directory, settings.agent, settings.overlay, self._on_host_change
         )
@@ -113,10 +106,7 @@ class Overlay:
         self.has_started = False
         self._ledger_file = StateFile(directory / LEDGER_FILE, ledger.Ledger())
         self._ledger = self._ledger_file.value
-        self._targets: dict[str, tuple[object, Target | Unmapped | None]] = {}  # by container, after its inputs
         self._stopped_s: Mapping[str, float] = {}
-        self._access = access.Access()
-        self._access_inputs: object = None
         self._spread = sources.Spread(self._recorded_sources())
         self._stand_in = stand_in.StandIn(daemon, self._woken.set)
         self._name_servers = own_addresses(settings.dns_listen, settings.host_address)
@@ -287,131 +277,60 @@ class Overlay:
 
     async def _install(self, tunnel: Tunnel, state: HostState, raised: list[Condition]) -> Report:
         """Give the containers their cluster addresses, put those into the kernel, and return the report."""
-        containers = self._containers()
         bridges = state.container_bridges(tunnel.own.address)
+        census = installation.census(self._containers(), self.roles(), bridges, self._options, self._cache)
+        # This is about the containers in the census, so read it before they can change.
         has_old_addresses = any(engine.has_old_addresses() for engine in self._engines)
-        roles = {id: self.roles().of(each.container.labels) for id, each in containers.items()}
-        found = {id: self._target_of(each, bridges) for id, each in containers.items() if roles[id] != "apart"}
-        self._targets = {id: self._targets[id] for id in found}
-        targets = {id: each for id, each in found.items() if isinstance(each, Target)}
-        callers: dict[Caller, CallerGroup | None] = {}
-        for id, inspected in containers.items():
-            for caller, group in callers_of(inspected, bridges):
-                # One that is apart is no member, but a stand-in must not take it for a caller outside the projects.
-                callers[caller] = UNKNOWN_PROJECT if roles[id] == "apart" else group
-        raised += await self._assign(targets, filter(None, callers.values()), tunnel.own.block)
-        groups = tuple(access.group_addresses(self._ledger, tunnel.own.block))
-        addresses = {id: self._ledger.address(tunnel.own.block, id) for id in targets if id in self._ledger.positions}
+        raised += await self._assign(census.address_holders(), tunnel.own.block)
 
-        networks = (network for engine in self._engines for network in engine.networks.values())
-        internal = {subnet for network in networks if network.is_internal for subnet in network.subnets}
-        # An inactive copy has its address for a promotion, but nothing leads from there to the container.
-        active = {id: address for id, address in addresses.items() if roles[id] == "active"}
-        targets_by_address = {address: targets[id] for id, address in active.items()}
-        wanted, dead_peers = self._services or Services(), self._probes.dead_peers
-        rules, balancing = self._planner.plan(wanted, tunnel, state, targets_by_address, dead_peers, time.time())
-        own_sources = self._own_sources(tunnel, [(containers[id], address) for id, address in active.items()], bridges)
+        # Saving the ledger can take long, so the other facts are read only now.
+        facts = self._facts(census, tunnel, state, has_old_addresses)
+        planned = installation.plan(facts, self._cache)
+
         if tunnel.own.address in self._name_servers:
-            candidates = stand_in.candidates(tunnel, self._membership.saved.value.cluster.hosts)
-            self._stand_in.offer(candidates, tunnel.own.address)
-        plan = KernelPlan(
-            tunnel,
-            targets_by_address,
-            closed_bridges(state, tunnel.own.address, internal),
-            rules,
-            balancing,
-            self._plan_access(tunnel, groups, targets_by_address.values(), callers, own_sources),
-            frozenset(self._namesakes([containers[id] for id in roles if roles[id] == "apart"], bridges)),
-            self._last_resorts(callers),
-            self._stand_in.address,
-        )
-        if has_old_addresses:  # as after a freeze: a new container would get the calls for the address's last owner
-            state = state.without_new_ports()
-        openings = self._membership.saved.value.cluster.openings
-        situation = Situation(plan, containers, targets, callers, wanted.by_address, openings)
-        await self._calls.collect(situation, must_read=plan != self._applied)
-        await self._apply(plan, state)
-        self._probes.doubt({*wanted.suspect_hosts, *wanted.failed_s})
+            self._stand_in.offer(stand_in.candidates(tunnel, facts.cluster.hosts), tunnel.own.address)
+        # The counts so far were made under the old rules, so collect them before those change.
+        await self._calls.collect(planned.situation, must_read=planned.kernel != self._applied)
+        await self._apply(planned.kernel, planned.state)
+        self._probes.doubt({*facts.wanted.suspect_hosts, *facts.wanted.failed_s})
 
-        entries = {}
-        for id, inspected in containers.items():
-            entries[id] = _entry(inspected.container, roles[id], found.get(id), addresses.get(id, ""))
-        installed = Services() if self._kernel.service_error else wanted
+        installed = Services() if self._kernel.service_error else facts.wanted
         return Report(
             block=tunnel.own.block,
-            containers=entries,
+            containers=planned.entries,
             conditions=conditions.bounded([*raised, *self._conditions()]),
             services_version=installed.version,
             services_revision=installed.revision,
             silent_peers=tuple(peer.name for peer in self._probes.silent_peers),
-            group_addresses=self._announced(tunnel, groups, targets_by_address),
+            group_addresses=planned.group_addresses,
         )
 
-    def _announced(
-        self, tunnel: Tunnel, groups: Iterable[GroupAddress], targets: Mapping[str, Target]
-    ) -> tuple[GroupAddress, ...]:
-        fixed = sources.fixed(tunnel.own, has_podman=any(engine.inventory.is_podman for engine in self._engines))
-        stopped = self._stopped_s.keys() & self._ledger.replicas.keys()
-        resting = {self._ledger.address(tunnel.own.block, id) for id in stopped}
-        return sources.announced([*fixed, *groups], targets, self._report.value.group_addresses, resting)
-
-    def _own_sources(
-        self, tunnel: Tunnel, replicas: Iterable[tuple[Inspected, str]], bridges: list[Link]
-    ) -> dict[Caller, str]:
-        """Return the callers that may use their own cluster address."""
+    def _facts(
+        self, census: installation.Census, tunnel: Tunnel, state: HostState, has_old_addresses: bool
+    ) -> installation.Facts:
         dead_peers = self._probes.dead_peers
-        deaf_peers = [peer.name for peer in tunnel.peers if not peer.alive and peer not in dead_peers]
-        known = self._spread.known(self._recorded_sources(), deaf_peers, time.monotonic())
-        own_sources = {}
-        for inspected, address in replicas:
-            for caller, group in callers_of(inspected, bridges):
-                if group is not None and GroupAddress(address, group) in known:
-                    own_sources[caller] = address
-        return own_sources
+        deaf_peers = sources.deaf_peers(tunnel.peers, dead_peers)
+        return installation.Facts(
+            census=census,
+            tunnel=tunnel,
+            state=state,
+            ledger=self._ledger,
+            cluster=self._membership.saved.value.cluster,
+            wanted=self._services or Services(),
+            now_s=time.time(),
+            environment=self._settings.environment,
+            networks=[network for engine in self._engines for network in engine.networks.values()],
+            has_podman=any(engine.inventory.is_podman for engine in self._engines),
+            has_old_addresses=has_old_addresses,
+            stopped=self._stopped_s.keys(),
+            dead_peers=dead_peers,
+            known_sources=self._spread.known(self._recorded_sources(), deaf_peers, time.monotonic()),
+            announced=self._report.value.group_addresses,
+            stand_in=self._stand_in.address,
+        )
 
-    def _last_resorts(self, callers: Mapping[Caller, CallerGroup | None]) -> dict[str, frozenset[Caller]]:
-        members: defaultdict[str, set[Caller]] = defaultdict(set)
-        for caller, group in callers.items():
-            if group is not None:
-                members[namespace_in(self._settings.environment, group.project)].add(caller)
-        return {address: frozenset(members[namespace]) for address, namespace in self._planner.last_resorts.items()}
-
-    def _namesakes(self, apart: Iterable[Inspected], bridges: list[Link]) -> Iterator[tuple[Caller, str]]:
-        for inspected in apart:
-            if names := compose.registered_as(inspected.container.labels, self._settings.environment):
-                callers = [caller for caller, _ in callers_of(inspected, bridges)]
-                yield from itertools.product(callers, self._planner.addresses_in(names[0]))
-
-    def _plan_access(
-        self,
-        tunnel: Tunnel,
-        groups: tuple[GroupAddress, ...],
-        targets: Collection[Target],
-        callers: Mapping[Caller, CallerGroup | None],
-        own_sources: Mapping[Caller, str],
-    ) -> access.Access:
-        cluster = self._membership.saved.value.cluster
-        blocks = {peer.block for peer in tunnel.peers}
-        peers = [host for host in cluster.hosts if host.block in blocks]
-        own = replace(tunnel.own, group_addresses=groups)
-        inputs = (own, peers, list(targets), callers, cluster.openings, own_sources)
-        if inputs != self._access_inputs:  # planning is too slow for each idle round in a large cluster
-            self._access, self._access_inputs = access.plan_access(*inputs), inputs
-        return self._access
-
-    def _target_of(self, inspected: Inspected, bridges: list[Link]) -> Target | Unmapped | None:
-        """Return a container's target. Parsing all labels in each round would cost more than the rest."""
-        id, inputs = inspected.container.id, (inspected, bridges)
-        if id not in self._targets or self._targets[id][0] != inputs:
-            self._targets[id] = inputs, target_of(inspected, self._options, bridges)
-        return self._targets[id][1]
-
-    async def _assign(
-        self, targets: Mapping[str, Target], groups: Iterable[CallerGroup], block: str
-    ) -> list[Condition]:
+    async def _assign(self, running: Mapping[str, str], block: str) -> list[Condition]:
         """Update the ledger, and return why some containers are not in it."""
-        running = dict.fromkeys(map(access.ledger_id, groups), "")
-        running |= {id: target.replica for id, target in targets.items()}
         assign = partial(ledger.assign, self._ledger, self._stopped_s, running, time.monotonic())
         updated, stopped_s = assign()
         try:
@@ -491,16 +410,6 @@ class Overlay:
         if report != before or not self.has_started:
             self._link.send(replace(report, containers={}))
         self.has_started = True
-
-
-def _entry(container: Container, role: Role, target: Target | Unmapped | None, address: str) -> ClusterAddress:
-    """Describe what the overlay has done for a container."""
-    if not isinstance(target, Target):
-        return ClusterAddress(container.started_at, role=role, unmapped=target)
-    if not address:
-        return ClusterAddress(container.started_at, role=role, unmapped="full")
-    ports = tuple(f"{port}/{protocol}" for port, protocol in sorted(target.ports))
-    return ClusterAddress(container.started_at, address, ports, target.instances, target.private, role)
 
 
 def run(directory: Path) -> bool:
