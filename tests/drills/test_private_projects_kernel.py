@@ -50,8 +50,6 @@ class Projects:
     def apply(self, *hosts):
         for host in hosts or self.hosts:
             peers = tuple(other.member for other in self.hosts if other is not host)
-            if not host.member.has_private_projects:  # as in the previous release, all its calls leave from its gateway
-                peers = tuple(replace(peer, has_private_projects=False) for peer in peers)
             tunnel = replace(host.plan.tunnel, peers=peers)
             targets = {WEB: self.target} if host is self.site.here else {}
             service = BalancedService("shop", "web", {ANY_PORT: (Backend(WEB, 1, "a"),)})
@@ -282,18 +280,6 @@ def test_own_host_and_the_container_itself_reach_every_port(shop):
     for address in (WEB, SERVICE):
         assert shop.site.here.call(address, UNEXPOSED) == "web"
         assert shop.site.web.call(address, UNEXPOSED) == "web"
-
-
-def test_host_without_private_projects_reaches_only_open_ports(shop):
-    there = shop.site.there
-    there.member = replace(there.member, has_private_projects=False, group_addresses=())
-    member = shop.start(there, BACK)
-    shop.target = replace(shop.target, private=replace(PRIVATE, open_ports=("80/udp",)))
-    shop.apply()
-
-    for caller in (there, member):
-        assert caller.call(WEB, EXPOSED) == REFUSED, caller.name
-        assert caller.send(WEB, EXPOSED) == "web", caller.name
 
 
 @pytest.mark.parametrize("host", ["here", "there"])

@@ -54,7 +54,7 @@ def random_slots(rng):
 def random_plan(rng, own):
     """Return a plan with so few names and addresses that the next one uses many of them in another way."""
     others = [OverlayHost(f"peer{n}", f"10.77.0.{10 + n}", f"10.210.{n}.0/24") for n in (1, 2, 3)]
-    peers = [replace(host, has_private_projects=rng.random() < 0.7) for host in some(rng, others)]
+    peers = some(rng, others)
     positions = rng.sample(range(2, 7), 5)
     targets = {f"10.210.0.{2 + n}": random_target(rng, positions[n]) for n in some(rng, range(5))}
     callers = {

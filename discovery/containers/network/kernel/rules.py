@@ -57,7 +57,6 @@ table ip discovery_overlay {
     set open_to_all { type ipv4_addr; }
     set open_ports { type ipv4_addr . inet_proto . inet_service; }
     set private_cluster_addresses { type ipv4_addr; }
-    set private_blocks { type ipv4_addr; }
     set namesakes { type ifname . ipv4_addr . ipv4_addr; }
     set last_resorts { type ipv4_addr; }
     set members { type ifname . ipv4_addr . ipv4_addr; }
@@ -127,7 +126,7 @@ table ip discovery_overlay {
     chain translate_source {
         type nat hook postrouting priority 90
         ct original ip daddr $range meta mark & $allowed != 0 counter name "passed"
-        oifname $link ip daddr & 255.255.255.0 @private_blocks ip daddr & 0.0.0.255 != 0.0.0.1 goto name_caller
+        oifname $link ip daddr & 255.255.255.0 @peer_blocks ip daddr & 0.0.0.255 != 0.0.0.1 goto name_caller
         oifname $link ct original ip daddr $address goto name_caller
         oifname $link snat to $gateway
         ct original ip daddr $block ip saddr & 255.255.255.0 != @peer_blocks ct status dnat snat to $gateway
@@ -417,9 +416,6 @@ def _chain_names(allowed: Access) -> dict[frozenset[str], str]:
 
 def _access_elements(plan: KernelPlan, chains: Mapping[frozenset[str], str]) -> Iterator[tuple[str, str]]:
     """Like :func:`_elements`, for private projects."""
-    for peer in plan.tunnel.peers:
-        if peer.has_private_projects:  # one of the previous release may have the overlay alone
-            yield "private_blocks", str(IPv4Network(peer.block).network_address)
     for source, reached in plan.access.remote.items():
         yield "remote_callers", f"{source} : goto {chains.get(reached, 'refuse_translated')}"
     for caller, reached in plan.access.local.items():

@@ -1,9 +1,9 @@
 """Decide which callers reach every port of this host's private containers, and how its own callers appear. No I/O.
 
-The rule is in :mod:`discovery.base.traffic.projects`. A call from a host with private projects to another such host has
-one of these sources in the caller's block:
+The rule is in :mod:`discovery.base.traffic.projects`. A call to another host has one of these sources in the caller's
+block:
 
-- ``.1``: a container outside the projects. A host without private projects uses it for all its calls.
+- ``.1``: a container outside the projects.
 - ``.255``: the host itself.
 - ``.0``: a container that its host has not identified yet. Its calls to private ports wait, instead of failing.
 - an address from the ledger: a group of a project's containers, one replica (:mod:`.sources`), or all the containers
