@@ -49,7 +49,7 @@ from discovery.cluster.registry.metrics import Exposition, ReadCounts, XdsStats
 from discovery.cluster.registry.served import ServedRegistry
 from discovery.cluster.registry.token_index import TokenIndex
 from discovery.cluster.store import Store
-from discovery.host.agent.host import Host
+from discovery.host.agent.host import RecordKeeper
 from discovery.host.agent.view import HostView
 
 
@@ -90,7 +90,7 @@ class ApiSettings(msgspec.Struct, frozen=True):
     link: Link | None = None
     reload: Callable[[], Awaitable[None]] | None = None
     authority: Authority | None = None
-    host: Host | None = None
+    host: RecordKeeper | None = None
     dns_addresses: tuple[str, ...] = ()
     definition_errors: Callable[[], int] = lambda: 0
     is_unit: bool = False

@@ -28,19 +28,19 @@ from discovery.base.errors import InvalidInput, NotApplied, NotFound, RegistryEr
 from discovery.cluster.catalog.fields import ConsulError
 from discovery.host.agent import client_requests
 from discovery.host.agent.entries import Location, Name, name_of
-from discovery.host.agent.host import Host
+from discovery.host.agent.host import RecordKeeper
 
 Handler = Callable[[Call], Awaitable[web.StreamResponse]]
-Wrapper = Callable[[Host, Handler, Call], Awaitable[web.StreamResponse]]
+Wrapper = Callable[[RecordKeeper, Handler, Call], Awaitable[web.StreamResponse]]
 
 
-def with_record(routes: Iterable[Route], node_routes: Iterable[Route], host: Host) -> Iterator[Route]:
+def with_record(routes: Iterable[Route], node_routes: Iterable[Route], host: RecordKeeper) -> Iterator[Route]:
     """Yield the routes, with those that concern the record wrapped. ``node_routes`` are their versions at a node."""
     for route, at_node in zip(routes, node_routes, strict=True):
         yield route.with_each(partial(_recorded, host, at_node))
 
 
-def _recorded(host: Host, at_node: Route, route: Route, method: str, endpoint: Endpoint) -> Endpoint:
+def _recorded(host: RecordKeeper, at_node: Route, route: Route, method: str, endpoint: Endpoint) -> Endpoint:
     original = at_node.methods[method]
     wrappers = [wrapper for fact in endpoint.facts for wrapper in _wrappers(fact, original)]
     if endpoint.recorded_by is not None:
@@ -95,13 +95,13 @@ def is_local(call: Call) -> bool:
     return CLIENT not in call.request.headers and call.caller.is_local
 
 
-def require_waiting_client(host: Host, call: Call) -> None:
+def require_waiting_client(host: RecordKeeper, call: Call) -> None:
     """Drop a sign of life that waited for a paused agent. Its client may have died since. Raises NotApplied."""
     if host.was_paused and connection_of(call.request).is_abandoned():
         raise NotApplied("the client has stopped waiting for this request")
 
 
-def may_speak_for(host: Host, call: Call, name: Name) -> bool:
+def may_speak_for(host: RecordKeeper, call: Call, name: Name) -> bool:
     """Return whether a client is local, and the cluster would let it change a recorded entry."""
     row = host.record.row(name)
     entry = row.declared or row.copy
@@ -120,14 +120,14 @@ async def buffered_body(call: Call) -> bytes:
     return call.body
 
 
-async def save(host: Host, handler: Handler, call: Call) -> web.StreamResponse:
+async def save(host: RecordKeeper, handler: Handler, call: Call) -> web.StreamResponse:
     """Save what the request changes in the record."""
     async with host.saver.saving():
         return await handler(call)
 
 
 async def note_deregistration(
-    named: Callable[[Call], set[Name]], host: Host, handler: Handler, call: Call
+    named: Callable[[Call], set[Name]], host: RecordKeeper, handler: Handler, call: Call
 ) -> web.StreamResponse:
     """Keep a restore from undoing what a local client has removed, or would have if the registry still had it."""
     if not is_local(call):
@@ -170,7 +170,7 @@ def _named_in_path(call: Call) -> set[Name]:
 # Registrations
 
 
-async def note_registration(host: Host, handler: Handler, call: Call, name: Name) -> web.StreamResponse:
+async def note_registration(host: RecordKeeper, handler: Handler, call: Call, name: Name) -> web.StreamResponse:
     """Run the handler of a local client's registration, and record it if the cluster accepts it."""
     started_s = host.clock()
     if name in host.record.unsettled and host.record.rows[name].is_withdrawn:
@@ -182,13 +182,13 @@ async def note_registration(host: Host, handler: Handler, call: Call, name: Name
     return response
 
 
-def _register_instance(host: Host, handler: Handler, call: Call) -> Awaitable[web.StreamResponse]:
+def _register_instance(host: RecordKeeper, handler: Handler, call: Call) -> Awaitable[web.StreamResponse]:
     if not is_local(call):
         return handler(call)
     return note_registration(host, handler, call, Name.of_instance(*_location(call)))
 
 
-async def _register_instances(host: Host, handler: Handler, call: Call) -> web.StreamResponse:
+async def _register_instances(host: RecordKeeper, handler: Handler, call: Call) -> web.StreamResponse:
     started_s = host.clock()
     response = await handler(call)
     if response.status < 300 and is_local(call):
@@ -206,7 +206,7 @@ def _location(call: Call) -> Location:
     return codec.ascii_lower(parameters["namespace"]), codec.ascii_lower(parameters["service"]), parameters["id"]
 
 
-def _list_for_tracker(host: Host, handler: Handler, call: Call) -> Awaitable[web.StreamResponse]:
+def _list_for_tracker(host: RecordKeeper, handler: Handler, call: Call) -> Awaitable[web.StreamResponse]:
     """List the host's containers as the record has them, if a crash has left the store older than the record.
 
     A tracker takes its leases and revisions from this list. During a cut, the agent compares them with the record.
@@ -218,7 +218,7 @@ def _list_for_tracker(host: Host, handler: Handler, call: Call) -> Awaitable[web
     return handler(call)
 
 
-async def _hide_exited_container(host: Host, handler: Handler, call: Call) -> web.StreamResponse:
+async def _hide_exited_container(host: RecordKeeper, handler: Handler, call: Call) -> web.StreamResponse:
     """Take a container out of the host's DNS as soon as the holder of its lease asks for its removal."""
     location = _location(call)
     name = Name.of_instance(*location)
@@ -228,7 +228,7 @@ async def _hide_exited_container(host: Host, handler: Handler, call: Call) -> we
         return await handler(call)
 
 
-def _note_renewal(host: Host, call: Call, location: Location, lease: int, *, sent_s: float) -> bool:
+def _note_renewal(host: RecordKeeper, call: Call, location: Location, lease: int, *, sent_s: float) -> bool:
     """Note a heartbeat for an entry in doubt, and return whether that may be restored."""
     name = Name.of_instance(*location)
     if name not in host.record.unsettled or not may_speak_for(host, call, name):
@@ -236,7 +236,7 @@ def _note_renewal(host: Host, call: Call, location: Location, lease: int, *, sen
     return client_requests.renewing(host, name, lease, request_token(call), sent_s)
 
 
-async def _heartbeat(host: Host, handler: Handler, call: Call) -> web.StreamResponse:
+async def _heartbeat(host: RecordKeeper, handler: Handler, call: Call) -> web.StreamResponse:
     """Renew a lease. If that fails, the attempt still shows that the client is alive."""
     started_s = host.clock()
     if host.record.unsettled or host.was_paused:
@@ -261,7 +261,7 @@ async def _heartbeat(host: Host, handler: Handler, call: Call) -> web.StreamResp
     raise NotApplied("this agent is still restoring the instance; retry")
 
 
-async def _is_restored(host: Host, call: Call, status: int, sent_s: float) -> bool:
+async def _is_restored(host: RecordKeeper, call: Call, status: int, sent_s: float) -> bool:
     """Note a heartbeat that failed. If the registry has lost its instance, wait for the agent to restore that."""
     if not has_failed(status) or connection_of(call.request).is_abandoned():
         return False
@@ -271,7 +271,7 @@ async def _is_restored(host: Host, call: Call, status: int, sent_s: float) -> bo
     return await client_requests.wait_restored(host, _location(call))
 
 
-async def _heartbeats(host: Host, handler: Handler, call: Call) -> web.StreamResponse:
+async def _heartbeats(host: RecordKeeper, handler: Handler, call: Call) -> web.StreamResponse:
     """Renew many leases. A client that sends batches registers a missing instance again by itself."""
     require_waiting_client(host, call)
     started_s = host.clock()
@@ -285,6 +285,6 @@ async def _heartbeats(host: Host, handler: Handler, call: Call) -> web.StreamRes
                     _note_renewal(host, call, (namespace, service, id), lease, sent_s=started_s)
 
 
-async def _change_instance(host: Host, handler: Handler, call: Call) -> web.StreamResponse:
+async def _change_instance(host: RecordKeeper, handler: Handler, call: Call) -> web.StreamResponse:
     async with client_requests.requesting(host, Name.of_instance(*_location(call))):
         return await handler(call)

@@ -30,7 +30,7 @@ from discovery.cluster.registry.served import ServedRegistry
 from discovery.cluster.store import Store
 from discovery.host.agent import client_requests, commands
 from discovery.host.agent.entries import Entry, Name
-from discovery.host.agent.host import Host
+from discovery.host.agent.host import RecordKeeper
 from discovery.host.agent.row import Row
 from discovery.host.agent.slow_requests import IfSlow
 
@@ -42,7 +42,7 @@ _QUEUED: Final = (
 )
 
 
-async def _queued(host: Host, call: Call) -> web.StreamResponse:
+async def _queued(host: RecordKeeper, call: Call) -> web.StreamResponse:
     return failure(call, Queued(_QUEUED))
 
 
@@ -65,7 +65,7 @@ class Write(NamedTuple):
 
     at_node: Handler
     service_of: Callable[[Call], Awaitable[Name | None]] | None = None
-    when_saved: Callable[[Host, Call], Awaitable[web.StreamResponse]] = _queued
+    when_saved: Callable[[RecordKeeper, Call], Awaitable[web.StreamResponse]] = _queued
     is_amendment: bool = False
 
 
@@ -79,7 +79,7 @@ class _Attempt(msgspec.Struct, frozen=True):
     """A client's request, when it began, and what it has declared so far."""
 
     write: Write
-    host: Host
+    host: RecordKeeper
     call: Call
     sent_s: float
     declared: list[_Declared]
@@ -115,7 +115,7 @@ class _Rehearsal:
     visible = renew_lease = _stop
 
 
-async def declaring(write: Write, host: Host, handler: Handler, call: Call) -> web.StreamResponse:
+async def declaring(write: Write, host: RecordKeeper, handler: Handler, call: Call) -> web.StreamResponse:
     """Send a write to the cluster. While that is out of reach, also declare it."""
     attempt = _Attempt(write, host, call, sent_s=host.clock(), declared=[])
     declared = attempt.declared
@@ -235,7 +235,7 @@ async def _declare(attempt: _Attempt) -> None:
         await client_requests.show(host)
 
 
-def _effects(host: Host, call: Call, rehearsal: _Rehearsal, service: Name | None) -> Iterator[_Declared]:
+def _effects(host: RecordKeeper, call: Call, rehearsal: _Rehearsal, service: Name | None) -> Iterator[_Declared]:
     for command in rehearsal.commands:
         if isinstance(command, Batch) and service is not None:
             entry = commands.after_batch(rehearsal.store, command, host.record.agent, service)
@@ -253,7 +253,7 @@ def _effects(host: Host, call: Call, rehearsal: _Rehearsal, service: Name | None
             yield _Declared(before, after, is_removal=isinstance(command, Deregister))
 
 
-def verified_access(host: Host, call: Call) -> Access | None:
+def verified_access(host: RecordKeeper, call: Call) -> Access | None:
     """Return what the cluster would let a local client do, or ``None`` if this host cannot tell or it is not local."""
     if CLIENT in call.request.headers or not call.caller.is_local:
         return None
@@ -270,7 +270,7 @@ def verified_access(host: Host, call: Call) -> Access | None:
     return call.access if host.proofs.needs_no_token and not has_expired else None
 
 
-def lacks_token(host: Host, call: Call, row: Row) -> bool:
+def lacks_token(host: RecordKeeper, call: Call, row: Row) -> bool:
     """Return whether an edge's client has no token, although the cluster may need one for this entry."""
     is_anonymous = host.is_edge and not request_token(call)
     return is_anonymous and not row.is_vacant and not host.proofs.is_open(row.entry_proof)
@@ -284,7 +284,7 @@ def may_change(access: Access, entry: Entry) -> bool:
     return access.allows("register", AccessTarget(spec.namespace, spec.service)) or access.owns(spec)
 
 
-def _is_allowed(host: Host, call: Call, access: Access, declared: _Declared) -> bool:
+def _is_allowed(host: RecordKeeper, call: Call, access: Access, declared: _Declared) -> bool:
     """Return whether a write names only this host's instances and addresses, within the client's rules."""
     if lacks_token(host, call, declared.before):
         return False

@@ -20,7 +20,7 @@ from discovery.cluster.catalog.checks.results import (
     SCRIPT_OUTPUT_BYTES_MAX,
     ConsulResult,
     Renewal,
-    Report,
+    ResultBatch,
 )
 from discovery.cluster.registry.served import ServedRegistry
 from discovery.cluster.store import Store
@@ -37,7 +37,7 @@ class Receipt(msgspec.Struct):
     ignored: int
 
 
-async def apply(registry: ServedRegistry, report: Report, agent: str) -> None:
+async def apply(registry: ServedRegistry, report: ResultBatch, agent: str) -> None:
     """Renew the leases and write the results of an agent's report. It may be repeated. Raises RegistryError."""
     if report.renewals:
         await registry.heartbeat(report.renewals)
@@ -49,20 +49,20 @@ async def apply(registry: ServedRegistry, report: Report, agent: str) -> None:
 async def post(call: Call) -> web.StreamResponse:
     """Apply the results of the checks that an edge ran. Results of checks that it does not own are ignored."""
     require_agent(call, name := requests.label("name", call.parameters["name"]))
-    report = Report(**BODY.read(call.body))
+    report = ResultBatch(**BODY.read(call.body))
     if report.verdicts or report.consul or not live_nodes.is_edge(call.store, name):
         await call.registry.barrier()  # the edge may have followed a node that is ahead of this one
     if not live_nodes.is_edge(call.store, name):
         raise NotFound(f"no edge is registered as agent {name}: register it first")
     accepted = owned(call.store, report, name)
-    await apply(call.registry, Report(renewals=accepted.renewals), name)  # a lease could expire in the queue
+    await apply(call.registry, ResultBatch(renewals=accepted.renewals), name)  # a lease could expire in the queue
     if writes := bool(accepted.verdicts) + len(accepted.consul):
         async with admitted(call, "results", writes):
-            await apply(call.registry, Report(accepted.verdicts, accepted.consul), name)
+            await apply(call.registry, ResultBatch(accepted.verdicts, accepted.consul), name)
     return call.json_response(Receipt(_size(report) - _size(accepted)), ALREADY_VISIBLE)
 
 
-def owned(store: Store, report: Report, agent: str) -> Report:
+def owned(store: Store, report: ResultBatch, agent: str) -> ResultBatch:
     """Return the part of a report that concerns the agent's own checks."""
 
     def checks_of(namespace: str, service: str, id: str) -> Checks | None:
@@ -83,14 +83,14 @@ def owned(store: Store, report: Report, agent: str) -> Report:
         check = check_at(result.key, store.key(result.key))
         return check is not None and check.agent == agent
 
-    return Report(
+    return ResultBatch(
         tuple(filter(may_decide, report.verdicts)),
         tuple(filter(runs, report.consul)),
         tuple(filter(may_renew, report.renewals)),
     )
 
 
-def _size(report: Report) -> int:
+def _size(report: ResultBatch) -> int:
     return len(report.verdicts) + len(report.consul) + len(report.renewals)
 
 

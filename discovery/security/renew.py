@@ -1,6 +1,6 @@
 """The short-lived process that renews a node's certificates: ``python -m discovery.security.renew REQUEST``.
 
-It prints a :class:`.renewal_plan.Report` as JSON. A separate process keeps ``cryptography`` out of the node's
+It prints a :class:`.renewal_plan.RenewalOutcome` as JSON. A separate process keeps ``cryptography`` out of the node's
 memory. An old node runs the newly installed version of this module, so both formats must stay compatible.
 """
 
@@ -11,27 +11,27 @@ import time
 import msgspec
 
 from discovery.base.access import trust
-from discovery.base.credentials.renewal_plan import Managed, Report, Request, renewal_time
+from discovery.base.credentials.renewal_plan import Managed, RenewalOutcome, Request, renewal_time
 from discovery.base.credentials.server_tls import format_time
 from discovery.base.errors import InvalidInput
 from discovery.base.system import atomic_file, user_files
 from discovery.security import ca
 
 
-def renew(request: Request, now: float) -> Report:
+def renew(request: Request, now: float) -> RenewalOutcome:
     """Renew the CA and the certificates that it issued, if they are due. Errors are part of the report."""
     try:
         bundle, key = (user_files.read_pem(path).encode() for path in (request.ca, request.ca_key))
         authority = ca.find_authority(bundle, key)
     except user_files.InvalidFile as error:
-        return Report(error=str(error))
+        return RenewalOutcome(error=str(error))
     except InvalidInput as error:
-        return Report(error=f"{request.ca_key}: {error.detail}")
+        return RenewalOutcome(error=f"{request.ca_key}: {error.detail}")
     root = ca.describe(authority.cert)[0]
     if now < root.begins:  # a certificate with such dates would be useless once the clock is right
-        return Report(error=f"the CA is not valid before {format_time(root.begins)}; check this host's clock")
+        return RenewalOutcome(error=f"the CA is not valid before {format_time(root.begins)}; check this host's clock")
     if now >= root.expires:
-        return Report(error=f"the CA expired on {format_time(root.expires)}; replace it (docs/security.md)")
+        return RenewalOutcome(error=f"the CA expired on {format_time(root.expires)}; replace it (docs/security.md)")
     if root.expires - now <= min(root.expires - root.begins, ca.CA_DAYS * ca.DAY_S) / 2:
         with contextlib.suppress(OSError):  # the warnings before its expiry ask the operator to replace it
             authority, bundle = _renew_authority(request.ca, bundle, authority, now)
@@ -49,7 +49,7 @@ def renew(request: Request, now: float) -> Report:
             errors.append(f"cannot replace {path}: {error.strerror}")
     if not managed and not errors:
         errors.append(f"the CA of {request.ca_key} did not issue {' or '.join(request.certificates)}")
-    return Report(authority.cert.decode(), root.expires, managed, "; ".join(errors), _public(bundle.decode()))
+    return RenewalOutcome(authority.cert.decode(), root.expires, managed, "; ".join(errors), _public(bundle.decode()))
 
 
 def _renew_authority(path: str, bundle: bytes, authority: ca.Pair, now: float) -> tuple[ca.Pair, bytes]:

@@ -6,7 +6,7 @@ from typing import NamedTuple
 from discovery.base.model import REPLICATED, Instance
 from discovery.base.traffic import projects, selection
 from discovery.base.traffic.container_names import ContainerNames
-from discovery.base.traffic.hosts import Balancer, Host, seen_from
+from discovery.base.traffic.hosts import Balancer, NetworkedHost, seen_from
 from discovery.base.traffic.selection import Position
 from discovery.dns.zone.service import ServiceRoster, is_published
 from discovery.dns.zone.zone import Zone
@@ -32,7 +32,7 @@ class ProjectContainers(NamedTuple):
     zone: Zone
     names: ContainerNames
     project: bytes
-    host: Host
+    host: NetworkedHost
     is_member: bool
 
     @property

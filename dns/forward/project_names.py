@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from discovery.base.traffic import reach
 from discovery.base.traffic.container_names import NO_PROJECT, UNKNOWN_PROJECT, ContainerNames
-from discovery.base.traffic.hosts import FROM_HOST, Host, Hosts
+from discovery.base.traffic.hosts import FROM_HOST, Hosts, NetworkedHost
 from discovery.base.traffic.projects import CallerGroup
 from discovery.dns.forward import policy, short_names
 from discovery.dns.forward.project_containers import ProjectContainers
@@ -119,12 +119,12 @@ def _is_bare(labels: Labels) -> bool:
     return is_single_label or short_names.has_search_domain(labels)
 
 
-def _is_apart(host: Host, project: bytes) -> bool:
+def _is_apart(host: NetworkedHost, project: bytes) -> bool:
     """Return whether a host has containers that only share their project's name with another host's."""
     return any(each.is_apart and each.namespace.encode() == project for each in host.network.container_services)
 
 
-def _has_container(host: Host, project: str, name: str) -> bool:
+def _has_container(host: NetworkedHost, project: str, name: str) -> bool:
     """Return whether a running or stopped container of a project has a name on a host."""
     for each in host.network.container_services:
         if each.is_in_project and each.namespace == project and (name == each.name or name in each.aliases):
@@ -149,7 +149,7 @@ def _has_own_network(zone: Zone, names: ContainerNames, caller: CallerGroup, lab
     return any(network.lower().encode() == suffix for network in caller.networks)
 
 
-def _group_of(hosts: Hosts, host: Host, client: str) -> CallerGroup | None:
+def _group_of(hosts: Hosts, host: NetworkedHost, client: str) -> CallerGroup | None:
     """Return a client's group, or ``None`` if the tracker has not reported the client."""
     client = client.removeprefix("::ffff:")
     if host is not hosts.own:
@@ -165,7 +165,9 @@ def _group_of(hosts: Hosts, host: Host, client: str) -> CallerGroup | None:
     return NO_PROJECT if reach.is_within(client, subnets) else None
 
 
-def _qualified(zone: Zone, names: ContainerNames, labels: Labels, host: Host, caller: CallerGroup) -> Meaning | None:
+def _qualified(
+    zone: Zone, names: ContainerNames, labels: Labels, host: NetworkedHost, caller: CallerGroup
+) -> Meaning | None:
     """Return the meaning of a name such as ``db.shop``, if that project has it in any environment."""
     if not _is_listed(zone.hosts, labels):
         return None

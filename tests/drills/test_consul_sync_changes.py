@@ -11,7 +11,7 @@ import pytest
 from discovery.integrations.syncs.consul import adapter, client, convert, objects
 from discovery.integrations.syncs.consul.adapter import ConsulAdapter
 from discovery.integrations.syncs.consul.client import ConsulClient, Response
-from discovery.integrations.syncs.consul.convert import Selection
+from discovery.integrations.syncs.consul.convert import CopiedServices
 from discovery.integrations.syncs.engine.adapter import Record
 from discovery.integrations.syncs.engine.model import SourceUnavailable
 from harness.consul.server import MANAGEMENT_TOKEN, Consul, running_consul
@@ -29,7 +29,7 @@ class Follower(ConsulClient):
         waits_after: the index of its last blocking query.
     """
 
-    def __init__(self, consul: Consul, selection: Selection, token: str) -> None:
+    def __init__(self, consul: Consul, selection: CopiedServices, token: str) -> None:
         super().__init__([consul.url], lambda: token)
         self.consul, self.selection = consul, selection
         self.records: dict[str, Record] = {}
@@ -86,7 +86,7 @@ class Follower(ConsulClient):
 @contextlib.contextmanager
 def following(consul: Consul, token: str = MANAGEMENT_TOKEN, **selection: Any) -> Iterator[Follower]:
     stopped = threading.Event()
-    with contextlib.closing(Follower(consul, Selection(**selection), token)) as follower:
+    with contextlib.closing(Follower(consul, CopiedServices(**selection), token)) as follower:
         thread = threading.Thread(target=follower.run, args=(stopped,))
         thread.start()
         try:

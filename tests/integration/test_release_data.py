@@ -25,7 +25,7 @@ VOLATILE = frozenset({"remaining", "LastContact", "Index", "ModifyIndex"})
 OVERLAY_FILES = {
     LEDGER_FILE: Ledger,
     overlay_files.MEMBERSHIP: overlay_files.Membership,
-    overlay_files.REPORT: overlay_files.Report,
+    overlay_files.REPORT: overlay_files.InstalledNetwork,
     overlay_files.SERVICES: overlay_files.Services,
     overlay_files.ROLES: HostRoles,
     fences.FILE: fences.BootFence,

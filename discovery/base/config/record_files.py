@@ -54,7 +54,7 @@ def _lines(pattern: re.Pattern[str], text: str) -> Iterator[tuple[int, str]]:
 # Hosts files
 
 
-class Host(NamedTuple):
+class HostsFileLine(NamedTuple):
     """The address on one line of a hosts file."""
 
     path: str

@@ -22,7 +22,7 @@ import msgspec
 from discovery.base import limits
 from discovery.base.config import record_files
 from discovery.base.config.record_data import KEY_TYPES, quoted
-from discovery.base.config.record_files import Host, Record, Text
+from discovery.base.config.record_files import HostsFileLine, Record, Text
 from discovery.base.config.schema import Config
 from discovery.base.naming import static_records
 from discovery.base.naming.static_records import AAAA, CNAME, NS, PTR, SOA, A, RecordSet
@@ -406,7 +406,7 @@ class _Table:
         self._soa_files: dict[str, str] = {}
         self._seen: set[tuple[str, int, bytes]] = set()
 
-    def _skip(self, place: Record | Host, what: str) -> None:
+    def _skip(self, place: Record | HostsFileLine, what: str) -> None:
         self.warnings.append(f"{place.path}:{place.line}: skipping {what}")
 
     def define_zone(self, path: str, parsed: _Parsed) -> list[Record]:
@@ -473,13 +473,13 @@ class _Table:
         """Add the records of a hosts file."""
         for line, (address, *names) in record_files.host_lines(file.text):
             try:
-                host = Host(file.path, line, ipaddress.ip_address(address))
+                host = HostsFileLine(file.path, line, ipaddress.ip_address(address))
             except ValueError:
                 self.warnings.append(f"{file.path}:{line}: skipping the line: {quoted(address)} is not an IP address")
             else:
                 self._add_host(host, names, ttl)
 
-    def _add_host(self, host: Host, names: Sequence[str], ttl: int) -> None:
+    def _add_host(self, host: HostsFileLine, names: Sequence[str], ttl: int) -> None:
         """Add the records of one line. The first name of an address becomes its PTR record."""
         if not names:
             self._skip(host, "an address without a name")
@@ -496,7 +496,7 @@ class _Table:
                 if {PTR, CNAME}.isdisjoint(self.names.get(pointer.owner, ())):
                     self._add(pointer)
 
-    def _host_rule(self, host: Host, name: str) -> str | None:
+    def _host_rule(self, host: HostsFileLine, name: str) -> str | None:
         if getattr(host.address, "scope_id", None):
             return "has an address that is limited to one interface, which DNS cannot express"
         if is_reverse(name):

@@ -35,7 +35,7 @@ class Managed(msgspec.Struct, frozen=True):
     renewed: bool = False
 
 
-class Report(msgspec.Struct, frozen=True):
+class RenewalOutcome(msgspec.Struct, frozen=True):
     """The output of :mod:`discovery.security.renew`.
 
     Args:

@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-from discovery.base.credentials.renewal_plan import Report, Request
+from discovery.base.credentials.renewal_plan import RenewalOutcome, Request
 from discovery.base.errors import Unavailable
 
 logger: Final = logging.getLogger(__name__)
@@ -22,14 +22,14 @@ RETRY_S_MAX: Final = 60.0
 TIMEOUT_S: Final = 30.0
 
 
-def run_child(request: Request) -> Report:
+def run_child(request: Request) -> RenewalOutcome:
     """Run the renewal process and return its report. Blocks."""
     try:
-        return msgspec.json.decode(run_module("renew", msgspec.json.encode(request).decode()), type=Report)
+        return msgspec.json.decode(run_module("renew", msgspec.json.encode(request).decode()), type=RenewalOutcome)
     except Unavailable as error:
-        return Report(error=error.detail)
+        return RenewalOutcome(error=error.detail)
     except msgspec.MsgspecError as error:
-        return Report(error=f"cannot decode the output of the renew process: {error}")
+        return RenewalOutcome(error=f"cannot decode the output of the renew process: {error}")
 
 
 def run_module(name: str, *arguments: str, stdin: bytes = b"") -> bytes:
@@ -66,11 +66,11 @@ class Renewer:
         request: Request,
         *,
         clock: Callable[[], float] = time.time,
-        renew: Callable[[Request], Report] = run_child,
+        renew: Callable[[Request], RenewalOutcome] = run_child,
     ) -> None:
         self.request: Final = request
         self._clock, self._renew = clock, renew
-        self.report = Report()
+        self.report = RenewalOutcome()
         self.lock: Final = threading.RLock()
         self._checked_at = self._next_check_at = self._logged_at = 0.0
         self._check_requested = False

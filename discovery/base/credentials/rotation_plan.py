@@ -47,7 +47,7 @@ class Rotation(msgspec.Struct, frozen=True):
     phase: Phase = "accept"
 
 
-class Report(msgspec.Struct, frozen=True):
+class CredentialState(msgspec.Struct, frozen=True):
     """What a node's files say about one credential.
 
     Args:
@@ -120,13 +120,13 @@ class Progress(msgspec.Struct, frozen=True):
     notes: tuple[str, ...] = ()
 
 
-def being_replaced(leader: str, reports: Mapping[str, Report]) -> str:
+def being_replaced(leader: str, reports: Mapping[str, CredentialState]) -> str:
     """Return the ID of the credential that a command must replace, which continues a rotation in progress."""
     rotation = _newest(reports)
     return reports[leader].current if rotation is None else rotation.old
 
 
-def decide(replace: str, leader: str, reports: Mapping[str, Report], agents: Mapping[str, str]) -> Step:
+def decide(replace: str, leader: str, reports: Mapping[str, CredentialState], agents: Mapping[str, str]) -> Step:
     """Return the next step towards a cluster that no longer accepts the credential ``replace``.
 
     Args:
@@ -151,7 +151,7 @@ def decide(replace: str, leader: str, reports: Mapping[str, Report], agents: Map
     return Step(action, nodes, rotation, source)
 
 
-def decide_distrust(reports: Mapping[str, Report], *, force: bool) -> Step:
+def decide_distrust(reports: Mapping[str, CredentialState], *, force: bool) -> Step:
     """Return the step that makes services stop trusting the former CAs. ``force`` does not wait for them to renew.
 
     Raises:
@@ -165,24 +165,24 @@ def decide_distrust(reports: Mapping[str, Report], *, force: bool) -> Step:
     return Step("distrust", tuple(sorted(reports)))
 
 
-def _newest(reports: Mapping[str, Report]) -> Rotation | None:
+def _newest(reports: Mapping[str, CredentialState]) -> Rotation | None:
     rotations = [report.rotation for report in reports.values() if report.rotation is not None]
     return max(rotations, key=lambda item: (item.number, ACTIONS.index(item.phase), item.new), default=None)
 
 
-def _completed(report: Report, rotation: Rotation) -> int:
+def _completed(report: CredentialState, rotation: Rotation) -> int:
     """Return how many of :data:`ACTIONS` a node has completed."""
     if report.rotation is None:
         return len(ACTIONS) if report.current == rotation.new else 0
     return ACTIONS.index(report.rotation.phase) + 1 if report.rotation.new == rotation.new else 0
 
 
-def _holders(reports: Mapping[str, Report], rotation: Rotation) -> Sequence[frozenset[str]]:
+def _holders(reports: Mapping[str, CredentialState], rotation: Rotation) -> Sequence[frozenset[str]]:
     own = (report.rotation for report in reports.values())
     return [item.holders for item in own if item is not None and item.new == rotation.new]
 
 
-def _outdated(reports: Mapping[str, Report], agents: Mapping[str, str]) -> tuple[Waiting, ...]:
+def _outdated(reports: Mapping[str, CredentialState], agents: Mapping[str, str]) -> tuple[Waiting, ...]:
     bundles = {report.bundle for report in reports.values() if report.bundle}
     remedy = "this takes a few seconds; if it does not end, see that host's log"
     names = sorted(name for name, bundle in agents.items() if bundles and bundle not in bundles)

@@ -186,7 +186,9 @@ def _with_closed_ports(by_port: dict[str, list[Instance]]) -> dict[str, list[Ins
     return marked
 
 
-def _slots(selected: selection.Selection[Instance], policy: Policy | None, position: Position) -> dict[str, int]:
+def _slots(
+    selected: selection.SelectedInstances[Instance], policy: Policy | None, position: Position
+) -> dict[str, int]:
     """Return the slots of each selected instance, by ID."""
     uses_weight = policy is not None and policy.use_weight
     groups = selected.decision.groups

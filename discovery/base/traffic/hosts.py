@@ -93,7 +93,7 @@ class AddressState(msgspec.Struct, frozen=True, omit_defaults=True):
     overlay_range: str = ""
 
 
-class Host(msgspec.Struct, frozen=True, omit_defaults=True):
+class NetworkedHost(msgspec.Struct, frozen=True, omit_defaults=True):
     """An agent with the network of its host. That is empty if the agent reports none.
 
     Only the agent's own DNS workers get the following.
@@ -135,31 +135,31 @@ class Hosts:
         own: this daemon's host. It replaces the registered description, which is out of date during a cut.
     """
 
-    def __init__(self, hosts: Iterable[Host] = ()) -> None:
+    def __init__(self, hosts: Iterable[NetworkedHost] = ()) -> None:
         self.version = 0
         self.have_containers = False
         self.have_viewpoints = False
         self.have_undelivered = False
         self.private_environments: Collection[str] = ()
-        self.own: Host | None = None
+        self.own: NetworkedHost | None = None
         self._has_seen_loopback = False
         self._with_private_projects: Final[dict[str, str]] = {}  # the environment of each such host
         self._container_names: Final[dict[str, ContainerNames]] = {}  # by environment; filled on first use
         self._outside: Final[dict[str, frozenset[str]]] = {}  # likewise
-        self._by_name: Final[dict[str, Host]] = {}
+        self._by_name: Final[dict[str, NetworkedHost]] = {}
         self._by_address: Final[dict[str, set[str]]] = {}
         self._by_bridge: Final[dict[str, set[str]]] = {}
         self._by_block: Final[dict[str, set[str]]] = {}
         self._with_containers: Final[set[str]] = set()
         self._viewpoints: Final[dict[str, Viewpoint]] = {}
-        self._callers: Final[dict[str, Host | None]] = {}
+        self._callers: Final[dict[str, NetworkedHost | None]] = {}
         self._spans: list[_Span] = []  # of all bridges and hosts; filled on first use
         for host in hosts:
             self.put(host.name, host)
 
     # Changes
 
-    def set_own(self, host: Host | None) -> None:
+    def set_own(self, host: NetworkedHost | None) -> None:
         """Describe this daemon's host."""
         if host != self.own:
             self.own = host
@@ -177,7 +177,7 @@ class Hosts:
                 self._has_seen_loopback = True
                 self._changed()
 
-    def put(self, name: str, host: Host | None) -> None:
+    def put(self, name: str, host: NetworkedHost | None) -> None:
         """Add or replace a registered agent, or remove it if ``host`` is ``None``."""
         old = self._by_name.get(name)
         if host == old:
@@ -262,13 +262,13 @@ class Hosts:
             )
         return self._outside[environment]
 
-    def named(self, name: str) -> Host | None:
+    def named(self, name: str) -> NetworkedHost | None:
         """Return the host of an agent."""
         if self.own is not None and name == self.own.name:
             return self.own
         return self._by_name.get(name)
 
-    def of_caller(self, address: str) -> Host | None:
+    def of_caller(self, address: str) -> NetworkedHost | None:
         """Return the host from which a request with this source address comes, or ``None`` if it has no agent."""
         if address not in self._callers:
             if len(self._callers) >= _CALLERS_MAX:
@@ -276,7 +276,7 @@ class Hosts:
             self._callers[address] = self._find(address)
         return self._callers[address]
 
-    def _find(self, address: str) -> Host | None:
+    def _find(self, address: str) -> NetworkedHost | None:
         address = address.removeprefix("::ffff:").partition("%")[0]  # without an IPv4 mapping or an IPv6 zone
         if self.own is not None and _alone(self.own).is_here(address):
             return self.own
@@ -289,14 +289,14 @@ class Hosts:
         """Return whether an address is in the overlay's range."""
         return self.own is not None and reach.is_within(address, (self.own.service_addresses.overlay_range,))
 
-    def through_tunnel(self, address: str) -> Host | None:
+    def through_tunnel(self, address: str) -> NetworkedHost | None:
         """Return the other host that has an address in its block. Its containers ask while its daemon is stopped."""
         if self.own is None or not self.own.network.has_overlay:
             return None
         holders = self._by_block.get(block_of(address), set()) - {self.own.name}
         return self._by_name[holders.pop()] if len(holders) == 1 else None
 
-    def balancer(self, host: Host) -> Balancer:
+    def balancer(self, host: NetworkedHost) -> Balancer:
         """Return who balances the service addresses of the callers on one of these hosts."""
         if not host.network.has_service_addresses or self.own is None:
             return ""
@@ -312,13 +312,13 @@ class Hosts:
         host = self.of_caller(address)
         return None if host is None else self.viewpoint(host)
 
-    def viewpoint(self, host: Host) -> Viewpoint:
+    def viewpoint(self, host: NetworkedHost) -> Viewpoint:
         """Return the viewpoint of the callers on one of these hosts."""
         if host.name not in self._viewpoints:
             self._viewpoints[host.name] = self._build_viewpoint(self.named(host.name) or host)
         return self._viewpoints[host.name]
 
-    def _build_viewpoint(self, host: Host) -> Viewpoint:
+    def _build_viewpoint(self, host: NetworkedHost) -> Viewpoint:
         alone = _alone(host)._replace(foreign_hosts=self.outside(host.network.environment))
         agents = {host.name}  # several can run on one machine
         advertises_interface = host.address in host.network.addresses
@@ -365,7 +365,7 @@ def _ipv4_spans(subnets: Iterable[str], bridge_hosts: set[str]) -> Iterator[_Spa
                 yield _Span(int(subnet.network_address), int(subnet.broadcast_address), bridge_hosts)
 
 
-def _alone(host: Host) -> Viewpoint:
+def _alone(host: NetworkedHost) -> Viewpoint:
     """Return the viewpoint of a host as if there were no others."""
     network = host.network
     return Viewpoint(
@@ -379,11 +379,11 @@ def _alone(host: Host) -> Viewpoint:
     )
 
 
-def _blocks(host: Host) -> set[str]:
+def _blocks(host: NetworkedHost) -> set[str]:
     return {block_of(each.address) for each in host.network.group_addresses[:1]}
 
 
-def _knowledge(host: Host) -> tuple[bool, int, str]:
+def _knowledge(host: NetworkedHost) -> tuple[bool, int, str]:
     """Rank the agents of one address by how much they report. The name makes every daemon choose the same one."""
     return host.network.has_overlay, len(host.network.bridges), host.name
 

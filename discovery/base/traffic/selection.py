@@ -175,7 +175,7 @@ class Decision(NamedTuple):
     steps: tuple[Step, ...]
 
 
-class Selection[C: Candidate](NamedTuple):
+class SelectedInstances[C: Candidate](NamedTuple):
     """A decision and the instances of each of its groups. An instance with two split tags is in both groups."""
 
     decision: Decision
@@ -250,12 +250,12 @@ def failover_step(site: str, *, stale: bool) -> Step:
 
 def select[C: Candidate](
     candidates: Iterable[C], rules: Rules | None, position: Position, min_healthy_ppm: int = 0
-) -> Selection[C]:
+) -> SelectedInstances[C]:
     """Apply a policy. Without one, all candidates form one group. Each group keeps the order of the candidates."""
     profiled = [(profile(instance, rules, position), instance) for instance in candidates]
     decision = decide(Counter([key for key, _ in profiled]), rules, position, min_healthy_ppm)
     members = (tuple([instance for key, instance in profiled if key in group.profiles]) for group in decision.groups)
-    return Selection(decision, tuple(members))
+    return SelectedInstances(decision, tuple(members))
 
 
 def decide(

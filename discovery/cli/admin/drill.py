@@ -23,9 +23,9 @@ lazy from discovery.cli.drill.context import SHORT, Scale
 lazy from discovery.cli.drill.plan import FaultPlan, InvalidPlan, parse
 lazy from discovery.cli.drill.report.evaluation import TOLERANCE, Limits
 lazy from discovery.cli.drill.report.html import to_html
-lazy from discovery.cli.drill.report.model import Report, to_json
+lazy from discovery.cli.drill.report.model import DrillReport, to_json
 lazy from discovery.cli.drill.report.text import blind_spots, risk_lines, summary
-lazy from discovery.cli.drill.runner import DrillOptions, Selection, run_drill
+lazy from discovery.cli.drill.runner import ChosenScenarios, DrillOptions, run_drill
 
 SCENARIO_NAMES: Final = (
     "leader-kill", "leader-pause", "partition", "node-kill", "heartbeat-stop", "mass-expiry", "read-storm",
@@ -154,10 +154,10 @@ def _load_plan(file: Path) -> FaultPlan:
         return parse(user_files.read_text(file, max_bytes=limits.TOML_FILE_BYTES_MAX))
 
 
-def _run(drill_options: DrillOptions, yes: bool) -> Report:
+def _run(drill_options: DrillOptions, yes: bool) -> DrillReport:
     """Run the drill. Once it is confirmed, termination signals interrupt it gracefully, so that nodes are restored."""
 
-    async def main() -> Report:
+    async def main() -> DrillReport:
         stop = asyncio.Event()
         loop = asyncio.get_running_loop()
 
@@ -166,7 +166,7 @@ def _run(drill_options: DrillOptions, yes: bool) -> Report:
             stop.set()
             _print_progress("still restoring the nodes" if repeated else "interrupted: restoring the nodes")
 
-        def confirm(selection: Selection) -> None:
+        def confirm(selection: ChosenScenarios) -> None:
             _confirm(selection, yes)
             for number in ABORT_SIGNALS:
                 if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:  # keep running under nohup
@@ -186,7 +186,7 @@ def _print_progress(line: str) -> None:
         click.echo(printable(line), err=True)
 
 
-def _confirm(selection: Selection, yes: bool) -> None:
+def _confirm(selection: ChosenScenarios, yes: bool) -> None:
     """Describe the drill, and ask for confirmation if it will disturb the cluster."""
     nodes = ", ".join(f"{node.node} ({node.url})" for node in selection.target.nodes.values())
     click.echo(f"The cluster of {nodes} is healthy.", err=True)
@@ -217,7 +217,7 @@ def _confirm(selection: Selection, yes: bool) -> None:
     click.confirm("Continue?", abort=True, err=True)
 
 
-def _write_reports(report: Report, json_file: Path | None, html_file: Path | None) -> None:
+def _write_reports(report: DrillReport, json_file: Path | None, html_file: Path | None) -> None:
     for file, render in ((json_file, to_json), (html_file, to_html)):
         if file == STDOUT:
             click.echo(render(report))

@@ -71,7 +71,7 @@ class Edge(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             raise ValueError("partition and heal must not be empty")
 
 
-class Host(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class HostLossTarget(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The node or edge whose host ``host-loss`` silences. ``{id}`` is its name, and ``provider`` serves ``{port}``."""
 
     name: str
@@ -104,7 +104,7 @@ class FaultPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     timeout: float = 60.0
     zone: str = ""
     edge: Edge | None = None
-    host: Host | None = None
+    host: HostLossTarget | None = None
     container: Container | None = None
     edges: dict[str, str] = {}
 

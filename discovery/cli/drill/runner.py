@@ -35,7 +35,7 @@ from discovery.cli.drill.plan import FaultPlan, InvalidPlan
 from discovery.cli.drill.real_services import RealServices
 from discovery.cli.drill.report.evaluation import Limits, evaluate, overload
 from discovery.cli.drill.report.impact import AtRisk
-from discovery.cli.drill.report.model import INCONCLUSIVE, Report, Result, build_timeline
+from discovery.cli.drill.report.model import INCONCLUSIVE, DrillReport, Result, build_timeline
 from discovery.cli.drill.report.observations import Span
 from discovery.cli.drill.report.text import result_outcome
 from discovery.cli.drill.scenarios import SCENARIOS, Scenario
@@ -71,7 +71,7 @@ class DrillOptions:
 
 
 @dataclass(frozen=True)
-class Selection:
+class ChosenScenarios:
     """The scenarios to run, and the skipped ones with their reasons."""
 
     target: TargetCluster
@@ -83,8 +83,11 @@ class Selection:
 
 
 async def run_drill(
-    options: DrillOptions, confirm: Callable[[Selection], None], progress: Callable[[str], None], stop: asyncio.Event
-) -> Report:
+    options: DrillOptions,
+    confirm: Callable[[ChosenScenarios], None],
+    progress: Callable[[str], None],
+    stop: asyncio.Event,
+) -> DrillReport:
     """Run a drill and return its report.
 
     Args:
@@ -110,7 +113,7 @@ async def run_drill(
             return await _run_scenarios(options, selection, context, stop)
 
 
-def select_scenarios(options: DrillOptions, target: TargetCluster) -> Selection:
+def select_scenarios(options: DrillOptions, target: TargetCluster) -> ChosenScenarios:
     """Select the scenarios and the fault injector.
 
     Raises:
@@ -132,7 +135,7 @@ def select_scenarios(options: DrillOptions, target: TargetCluster) -> Selection:
     scenarios = [SCENARIOS[name] for name, reason in reasons.items() if not reason]
     skipped = [Result(n, SCENARIOS[n].title, "", skipped=reason) for n, reason in reasons.items() if reason]
     warnings = [scenario.warning for scenario in scenarios if scenario.warning and not _is_sandboxed(scenario, options)]
-    return Selection(target, injector, scenarios, skipped, warnings=warnings)
+    return ChosenScenarios(target, injector, scenarios, skipped, warnings=warnings)
 
 
 def _is_sandboxed(scenario: Scenario, options: DrillOptions) -> bool:
@@ -176,8 +179,8 @@ def _skip_reason(
 
 
 async def _run_scenarios(
-    options: DrillOptions, selection: Selection, context: DrillContext, stop: asyncio.Event
-) -> Report:
+    options: DrillOptions, selection: ChosenScenarios, context: DrillContext, stop: asyncio.Event
+) -> DrillReport:
     started_at = datetime.now(UTC)
     started = time.monotonic()
     try:
@@ -190,7 +193,7 @@ async def _run_scenarios(
         Result(skipped.name, skipped.title, "", skipped=reason) for skipped in selection.scenarios[len(results) :]
     ]
     replies = [reply for probe in context.probes.values() for by_name in probe.replies.values() for reply in by_name]
-    return Report(
+    return DrillReport(
         __version__,
         started_at.isoformat(timespec="seconds"),
         time.monotonic() - started,

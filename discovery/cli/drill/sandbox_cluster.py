@@ -16,7 +16,7 @@ import msgspec
 
 from discovery.cli.drill.cluster import API_ERRORS, ClusterError, discover_cluster
 from discovery.cli.drill.context import NAMESPACE, RECOVERY_TIMEOUT_S
-from discovery.cli.drill.plan import Container, FaultPlan, Host
+from discovery.cli.drill.plan import Container, FaultPlan, HostLossTarget
 from discovery.cli.drill.report.model import Result
 from discovery.cli.drill.runner import DrillOptions, run_drill
 from discovery.cli.drill.sandbox import Job
@@ -54,9 +54,9 @@ def _start_daemon(*command: str) -> None:
     subprocess.Popen([*command, *options], stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL)  # noqa: S603
 
 
-def _host() -> Host:
+def _host() -> HostLossTarget:
     """Return the commands for the edge's host. With the blackhole route, its kernel sends nothing, not even a reset."""
-    return Host(
+    return HostLossTarget(
         name=EDGE,
         provider=[*_IN_GUEST, *_PROGRAM, "drill", "--provide", "{port}"],
         kill=[*_IN_GUEST, "ip", "route", "add", "blackhole", NODE_IP],

@@ -12,7 +12,7 @@ from discovery.base.config.addresses import parse_ip
 from discovery.base.text import brief
 from discovery.base.traffic import container_meta, nat, reach
 from discovery.base.traffic.container_names import NO_PROJECT, UNKNOWN_PROJECT
-from discovery.base.traffic.hosts import Host
+from discovery.base.traffic.hosts import NetworkedHost
 from discovery.base.traffic.projects import CallerGroup
 from discovery.cli.explain import instances
 from discovery.cli.explain.facts import Facts, Finding, Json
@@ -41,7 +41,7 @@ class Source:
     meaning: str
 
 
-def source(facts: Facts, host: Host, identity: object, view: Json, server_host: str) -> Source:
+def source(facts: Facts, host: NetworkedHost, identity: object, view: Json, server_host: str) -> Source:
     """Return the source of the calls that an instance, or its host, makes to a cluster address."""
     blocks = {each["name"]: each["block"] for each in (facts.overlay or {}).get("hosts", ())}
 
@@ -62,7 +62,7 @@ def source(facts: Facts, host: Host, identity: object, view: Json, server_host: 
     return Source(view["id"], server_host, next(iter(known), None), "the address of its group, which takes no calls")
 
 
-def about_address(facts: Facts, callers: list[Host]) -> Finding | None:
+def about_address(facts: Facts, callers: list[NetworkedHost]) -> Finding | None:
     """Return whose address the user has typed, if it is one that no other host can call."""
     if facts.target.service or (ip := parse_ip(facts.typed_name)) is None:
         return None
@@ -81,7 +81,7 @@ def about_address(facts: Facts, callers: list[Host]) -> Finding | None:
     return Finding("warning" if may_be_neighbor else "error", "uncallable_address", message, remedy)
 
 
-def about_dns(host: Host, view: Json) -> Iterator[Finding]:
+def about_dns(host: NetworkedHost, view: Json) -> Iterator[Finding]:
     """Yield why a caller may not get its host's answer."""
     if not (flaw := view["meta"].get(container_meta.DNS_FLAW)):
         return
@@ -93,7 +93,7 @@ def about_dns(host: Host, view: Json) -> Iterator[Finding]:
     yield Finding("warning", "caller_dns", f"The host {host.name} {what}.", f"Remedy: {remedy}.")
 
 
-def is_cut_off(facts: Facts, host: Host, callee: Json) -> bool:
+def is_cut_off(facts: Facts, host: NetworkedHost, callee: Json) -> bool:
     """Return whether calls to an instance need a tunnel that either end finds silent."""
     owner = facts.fleet.hosts.named(callee.get("host") or "")
     if owner is None or reach.CLUSTER_ADDRESS not in callee["meta"]:
@@ -101,7 +101,7 @@ def is_cut_off(facts: Facts, host: Host, callee: Json) -> bool:
     return owner.name in host.network.silent_peers or host.name in owner.network.silent_peers
 
 
-def about_tunnel(facts: Facts, host: Host, callee: Json) -> Iterator[Finding]:
+def about_tunnel(facts: Facts, host: NetworkedHost, callee: Json) -> Iterator[Finding]:
     """Yield what breaks, or may break, the calls to a cluster address on another host."""
     ends = {host.name, callee.get("host") or ""}
     if is_cut_off(facts, host, callee):

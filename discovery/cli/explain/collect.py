@@ -29,11 +29,11 @@ from discovery.base.syntax import inputs, resolv_conf
 from discovery.base.system import dns_probe, threads, user_files
 from discovery.base.traffic import reach
 from discovery.base.traffic.container_names import ContainerNames
-from discovery.base.traffic.hosts import Host as ClusterHost
+from discovery.base.traffic.hosts import NetworkedHost
 from discovery.base.traffic.projects import PROJECT
 from discovery.base.traffic.selection import Position
 from discovery.cli.explain import instances, mirrors, policy, projects, syncs, target
-from discovery.cli.explain.facts import Facts, Gap, Host, Json, Lookup
+from discovery.cli.explain.facts import Facts, Gap, HostResolver, Json, Lookup
 from discovery.cli.explain.obstacles import Fleet
 from discovery.cli.explain.target import Target
 from discovery.client import http
@@ -158,7 +158,7 @@ class Collector:
                 facts.caller = f"{each['namespace']}/{each['service']}"
                 facts.caller_instances.append(each)
 
-    def _host_of_caller(self) -> ClusterHost | None:
+    def _host_of_caller(self) -> NetworkedHost | None:
         """Return the first host of the service or host that ``--from`` names."""
         facts = self._facts
         names = [facts.calling_host, *(each.get("host") or "" for each in facts.caller_instances)]
@@ -641,7 +641,7 @@ def lookup_timeout_s(facts: Facts, *, is_thorough: bool) -> float:
     return BRIEF_LOOKUP_TIMEOUT_S if facts.answers else SIDE_LOOKUP_TIMEOUT_S
 
 
-def inspect_host(facts: Facts, resolver: Resolver, timeout_s: float = LOOKUP_TIMEOUT_S) -> Host:
+def inspect_host(facts: Facts, resolver: Resolver, timeout_s: float = LOOKUP_TIMEOUT_S) -> HostResolver:
     """Read the resolver's configuration, and look up the names that tell whether it reaches the cluster."""
     try:
         text = user_files.read_text(RESOLV_CONF, max_bytes=limits.RESOLV_CONF_BYTES_MAX, errors="replace")
@@ -674,7 +674,7 @@ def inspect_host(facts: Facts, resolver: Resolver, timeout_s: float = LOOKUP_TIM
         if server.ip in conf.nameservers or (has_failed and may_be_behind_stub):
             servers.append(server)
 
-    return Host(
+    return HostResolver(
         nameservers=conf.nameservers,
         search=conf.search,
         ndots=conf.ndots,

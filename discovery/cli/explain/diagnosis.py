@@ -28,7 +28,7 @@ from discovery.cli.explain import (
     suspects,
 )
 from discovery.cli.explain.calls import MeshReport
-from discovery.cli.explain.facts import Facts, Finding, Host, Json
+from discovery.cli.explain.facts import Facts, Finding, HostResolver, Json
 from discovery.cli.explain.instances import InstanceReport
 from discovery.cli.explain.policy import SelectionReport
 from discovery.cli.explain.projects import CallReport
@@ -110,7 +110,7 @@ class Explanation:
     removals: list[Json]
     similar: list[str]
     findings: list[Finding]
-    resolver: Host | None
+    resolver: HostResolver | None
     source: Json | None
     selection: SelectionReport | None
     sites: list[Json]

@@ -50,7 +50,7 @@ class Lookup:
 
 
 @dataclass(frozen=True)
-class Host:
+class HostResolver:
     """The resolver of this host: its ``resolv.conf`` and its answers.
 
     Args:
@@ -136,7 +136,7 @@ class Facts:
     subject_missing: bool = False
     known_names: list[str] = field(default_factory=list)
     gaps: list[Gap] = field(default_factory=list)
-    host: Host | None = None
+    host: HostResolver | None = None
     source: Json | None = None
     position: Position | None = None
     unknown_host: str = ""

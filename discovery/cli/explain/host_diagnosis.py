@@ -9,7 +9,7 @@ from discovery.base.naming.private_names import SHORT_NAMES_DOMAIN
 from discovery.base.syntax import inputs
 from discovery.base.text import brief
 from discovery.cli.explain import instances
-from discovery.cli.explain.facts import Facts, Finding, Host, Json, Lookup
+from discovery.cli.explain.facts import Facts, Finding, HostResolver, Json, Lookup
 
 DNS_PORT: Final = 53
 RESOLVED_STUBS: Final = frozenset({"127.0.0.53", "127.0.0.54"})
@@ -139,7 +139,7 @@ def _endpoints(facts: Facts) -> list[tuple[str, int]]:
     ]
 
 
-def _not_connected(facts: Facts, host: Host, control: Lookup, zone: str) -> Finding:
+def _not_connected(facts: Facts, host: HostResolver, control: Lookup, zone: str) -> Finding:
     endpoints = [(server.ip, server.port) for server in host.own_edge] or _endpoints(facts)
     servers = " ".join(inputs.join_host_port(*endpoint) for endpoint in endpoints[:3]) or "NODE_IP:PORT"
     result = f"returns {brief(control.addresses)}" if control.addresses else f"fails ({control.error})"
@@ -175,7 +175,7 @@ def _not_connected(facts: Facts, host: Host, control: Lookup, zone: str) -> Find
     )
 
 
-def _short_name(facts: Facts, host: Host, *, is_connected: bool) -> Iterator[Finding]:
+def _short_name(facts: Facts, host: HostResolver, *, is_connected: bool) -> Iterator[Finding]:
     """Yield a finding if the name as typed does not lead to the full name on this host."""
     target = facts.target
     short = host.short

@@ -11,7 +11,7 @@ from typing import Any, Final, Literal
 import msgspec
 
 from discovery.base.traffic import container_meta, projects, reach
-from discovery.base.traffic.hosts import Host, HostNetwork, Hosts
+from discovery.base.traffic.hosts import HostNetwork, Hosts, NetworkedHost
 from discovery.base.traffic.projects import ContainerService
 from discovery.base.traffic.reach import Viewpoint
 from discovery.client.instance import Instance, reach_of
@@ -96,18 +96,18 @@ class Fleet:
 
     def __init__(self, agents: Iterable[Mapping[str, Any]] = ()) -> None:
         self.hosts: Final = Hosts()
-        self.callers: Final[list[Host]] = []
-        self._by_kind: Final[dict[tuple[bool | str, ...], list[Host]]] = {}
-        self._by_bridge: Final[dict[tuple[_Subnet, bool], list[Host]]] = {}
+        self.callers: Final[list[NetworkedHost]] = []
+        self._by_kind: Final[dict[tuple[bool | str, ...], list[NetworkedHost]]] = {}
+        self._by_bridge: Final[dict[tuple[_Subnet, bool], list[NetworkedHost]]] = {}
         for agent in agents:
             network = msgspec.convert(agent.get("network") or {}, HostNetwork)
-            host = Host(agent["name"], agent.get("address", ""), network, agent.get("locality") or "")
+            host = NetworkedHost(agent["name"], agent.get("address", ""), network, agent.get("locality") or "")
             self.hosts.put(host.name, host)
             if agent.get("network") and agent["status"] == "alive":
                 self._add_caller(host)
         self._prefix_lengths: Final = sorted({subnet.prefixlen for subnet, _ in self._by_bridge})
 
-    def _add_caller(self, host: Host) -> None:
+    def _add_caller(self, host: NetworkedHost) -> None:
         self.callers.append(host)
         network = host.network
         kind = network.has_overlay, network.has_containers, network.keeps_addresses, _has_defaults(network.bridges)
@@ -136,7 +136,7 @@ class Fleet:
         """Return the hosts that register their containers, but lack the overlay."""
         return [host.name for host in self.callers if host.network.tracks_containers and not host.network.has_overlay]
 
-    def project_services(self) -> Iterator[tuple[Host, ContainerService]]:
+    def project_services(self) -> Iterator[tuple[NetworkedHost, ContainerService]]:
         """Yield the services of private projects, running or stopped, with each live host that has a container."""
         for host in self.callers:
             yield from ((host, service) for service in host.network.container_services if service.is_in_project)
@@ -155,7 +155,7 @@ class Fleet:
                 found.setdefault(obstacle, host.name)
         return found
 
-    def _sample(self, instance: Instance) -> Iterator[Host]:
+    def _sample(self, instance: Instance) -> Iterator[NetworkedHost]:
         """Return a few other hosts of each kind, and a few whose bridge contains the instance's address."""
         groups = list(self._by_kind.values())
         for length in self._prefix_lengths:
@@ -197,7 +197,7 @@ def _has_defaults(bridges: tuple[str, ...]) -> bool:
     return not bridges or not _FIRST_SUBNETS.isdisjoint(bridges)
 
 
-def _seems_unrouted(viewpoint: Viewpoint, instance: Instance, owner: Host | None) -> bool:
+def _seems_unrouted(viewpoint: Viewpoint, instance: Instance, owner: NetworkedHost | None) -> bool:
     """Return whether a container is on a bridge that its engine has numbered, and neither host has planned subnets."""
     if owner is None or viewpoint.keeps_addresses or reach.CONTAINER_ID not in instance.meta:
         return False

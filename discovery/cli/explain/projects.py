@@ -12,7 +12,7 @@ from discovery.base.model import REPLICATED
 from discovery.base.naming.environments import namespace_in
 from discovery.base.text import brief
 from discovery.base.traffic import container_meta, projects, reach
-from discovery.base.traffic.hosts import Host
+from discovery.base.traffic.hosts import NetworkedHost
 from discovery.base.traffic.projects import ALLOWING, EVERY, CallerGroup, Opening, PrivateContainer
 from discovery.cli.explain import arrival, calls, copies, instances, obstacles
 from discovery.cli.explain.facts import Facts, Finding, Json
@@ -43,7 +43,7 @@ class CallReport:
 class _Caller(NamedTuple):
     """An instance of the caller. For a host, ``view`` has only an ID and empty metadata."""
 
-    host: Host
+    host: NetworkedHost
     identity: _Identity
     view: Json
 

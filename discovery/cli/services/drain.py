@@ -26,7 +26,7 @@ _IDS_CHARS_MAX: Final = 60
 _ENDED_BY: Final = {"draining": "discovery undrain", "maintenance": "discovery maintenance off"}
 
 
-class Selection(NamedTuple):
+class DrainTargets(NamedTuple):
     """The instances that the arguments select.
 
     Args:
@@ -250,7 +250,7 @@ def _change(
         callers.note_affected(client, map(_service_of, results))
 
 
-def _effect_path(selection: Selection, is_host_maintenance: bool) -> str:
+def _effect_path(selection: DrainTargets, is_host_maintenance: bool) -> str:
     """Return the request for the effect of a hold on each service."""
     service, instance_id, namespace, address, host = selection
     query = {"host": host, "address": address, "host_maintenance": "true" if is_host_maintenance else None}
@@ -308,7 +308,7 @@ def _change_host(
     resume: str | None,
     visible: str | None,
     as_json: bool,
-    selection: Selection,
+    selection: DrainTargets,
 ) -> None:
     """Start or end the maintenance of a host, and print what that did to its instances."""
     host = (selection.host or "").strip().lower()
@@ -409,23 +409,23 @@ def _parse_selection(
     select_all: bool,
     address: str | None,
     host: str | None,
-) -> Selection:
+) -> DrainTargets:
     """Return what the arguments select. Raises UsageError unless they do so in exactly one way."""
     has_place = address is not None or host is not None
     if service is None:
         if not has_place or select_all:
             raise click.UsageError("give SERVICE ID, SERVICE --all, --host NAME or --address IP")
-        return Selection(None, None, namespace if is_given("namespace") else "", address, host)
+        return DrainTargets(None, None, namespace if is_given("namespace") else "", address, host)
     target, instance_id = targets.instance_or_service(service, instance_id, namespace)
     given = [instance_id is not None, select_all, has_place]
     if given.count(True) != 1:
         choices = "ID, --all, and --host or --address"
         raise click.UsageError(f"give exactly one of {choices}; see `discovery instances {target}`")
-    return Selection(target, instance_id, target.namespace, address, host)
+    return DrainTargets(target, instance_id, target.namespace, address, host)
 
 
 def _select(
-    client: http.Client, selection: Selection, absent: Sequence[Mapping[str, Any]] = ()
+    client: http.Client, selection: DrainTargets, absent: Sequence[Mapping[str, Any]] = ()
 ) -> list[Mapping[str, Any]]:
     """Return the selected instances, from a linearizable read.
 

@@ -11,7 +11,7 @@ from discovery.base.text import brief, printable
 from discovery.cli.common import callers, output
 from discovery.cli.explain import policy
 from discovery.cli.explain.diagnosis import Explanation
-from discovery.cli.explain.facts import Finding, Host, Json
+from discovery.cli.explain.facts import Finding, HostResolver, Json
 from discovery.cli.explain.host_diagnosis import is_about_resolver
 from discovery.cli.explain.instances import InstanceReport, has_failed_probe
 
@@ -173,7 +173,7 @@ def _removals(explanation: Explanation) -> Iterator[str]:
         yield "  ".join(filter(None, (event["time"], event["id"], event["kind"], heartbeat, actor, event["detail"])))
 
 
-def _host(host: Host | None) -> Iterator[str]:
+def _host(host: HostResolver | None) -> Iterator[str]:
     if host is None:
         return
     yield f"nameserver {brief(host.nameservers) or 'none'}; search {brief(host.search) or 'none'}; ndots {host.ndots}"

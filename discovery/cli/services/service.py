@@ -322,7 +322,7 @@ def split_(
     if pairs or clear:
         changes, removed = ({"split": shares}, ()) if pairs else ({}, ("split",))
         before, view = _update(client, target, changes, removed, if_revision, visible)
-    report = split.Report([], [])
+    report = split.SplitEffect([], [])
     if view.get("split"):
         if instances is None:  # with --force, a long list cannot delay a rollback
             instances = _instances(
@@ -431,7 +431,7 @@ def _instances(client: http.Client, target: Service, failure: str) -> list[Insta
     return [Instance.from_json(each) for page in options.pages(read_page) for each in page["instances"]]
 
 
-def _print_split(target: Service, view: Json, report: split.Report, as_json: bool) -> None:
+def _print_split(target: Service, view: Json, report: split.SplitEffect, as_json: bool) -> None:
     if as_json:
         tags = [row._asdict() for row in report.rows]
         output.print_json(

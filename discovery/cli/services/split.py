@@ -28,7 +28,7 @@ class Row(NamedTuple):
     traffic: float
 
 
-class Report(NamedTuple):
+class SplitEffect(NamedTuple):
     """The effect of a split on the current instances."""
 
     rows: list[Row]
@@ -67,7 +67,7 @@ def command_line(service: str, split: Mapping[str, float]) -> str:
     return f"discovery service split {service} {separator}{format_split(split) or '--clear'}"
 
 
-def report(service: str, settings: Mapping[str, Any], instances: Sequence[Instance]) -> Report:
+def report(service: str, settings: Mapping[str, Any], instances: Sequence[Instance]) -> SplitEffect:
     """Compare the split in a service's settings with its instances. Locality does not change the shares."""
     split: Mapping[str, float] = settings["split"]
     state = ServiceState(service, instances, ServiceSettings.from_json(settings), selection.Position())
@@ -76,9 +76,9 @@ def report(service: str, settings: Mapping[str, Any], instances: Sequence[Instan
     counts = Counter(tag for instance in ready for tag in set(instance.tags))
     rows = [Row(tag, share, counts[tag], traffic.get(tag, 0.0)) for tag, share in split.items()]
     if not instances:
-        return Report(rows, [f"{service} has no instances; check the name with `discovery services`"])
+        return SplitEffect(rows, [f"{service} has no instances; check the name with `discovery services`"])
     if not ready:
-        return Report(rows, [f"{service} has no ready instance; run `discovery explain {service}` to see why"])
+        return SplitEffect(rows, [f"{service} has no ready instance; run `discovery explain {service}` to see why"])
     known = {tag for instance in instances for tag in instance.tags}
     is_applied = None not in traffic
     warnings = [_unserved(row, is_applied, known) for row in rows if row.share and not row.traffic]
@@ -86,7 +86,7 @@ def report(service: str, settings: Mapping[str, Any], instances: Sequence[Instan
         warnings.append(f"the split has no effect: traffic goes to all ready instances ({len(ready)}), with any tag")
     elif others := [instance for instance in ready if split.keys().isdisjoint(instance.tags)]:
         warnings.append(_left_out(others))
-    return Report(rows, warnings)
+    return SplitEffect(rows, warnings)
 
 
 def _unserved(row: Row, is_applied: bool, known: Collection[str]) -> str:

@@ -28,7 +28,7 @@ Value = str | int | list[str]
 
 
 @dataclass(frozen=True)
-class Host:
+class HostIdentity:
     """The identity and the ports of this host."""
 
     id: str
@@ -90,7 +90,7 @@ class Cluster:
         return f"Cluster({self.zone}, {self.members})"
 
 
-def for_node(host: Host, cluster: Cluster, layout: Layout) -> str:
+def for_node(host: HostIdentity, cluster: Cluster, layout: Layout) -> str:
     """Return a node's configuration. Without members it bootstraps a cluster; with members it waits to be added."""
     peers = {member.id: member.raft for member in cluster.members}
     certificate = {"cert": str(layout.cert), "key": str(layout.key)}
@@ -111,7 +111,7 @@ def for_node(host: Host, cluster: Cluster, layout: Layout) -> str:
     return _document(host, cluster, layout, sections)
 
 
-def for_edge(host: Host, cluster: Cluster, layout: Layout, address: str, follow: Sequence[str]) -> str:
+def for_edge(host: HostIdentity, cluster: Cluster, layout: Layout, address: str, follow: Sequence[str]) -> str:
     """Return an edge's configuration. Unless ``address`` is an IP address, the edge finds its own at each start."""
     sections: dict[str, Mapping[str, Value]] = {
         "edge": {"follow": list(follow), "token_file": str(layout.edge_token)},
@@ -168,7 +168,7 @@ def _is_address(text: str, address: str) -> bool:
     return str(parse_ip(text)) == address
 
 
-def _agent(host: Host, address: str) -> dict[str, Value]:
+def _agent(host: HostIdentity, address: str) -> dict[str, Value]:
     values = {"address": address, "locality": host.locality}
     return {key: value for key, value in values.items() if value}
 
@@ -183,11 +183,11 @@ def _ttls(cluster: Cluster) -> dict[str, Value]:
     return ttls
 
 
-def _listen(host: Host, port: int, is_edge: bool) -> list[str]:
+def _listen(host: HostIdentity, port: int, is_edge: bool) -> list[str]:
     return [join_host_port(address, port) for address in host.listen_addresses(is_edge)]
 
 
-def _document(host: Host, cluster: Cluster, layout: Layout, sections: Mapping[str, Mapping[str, Value]]) -> str:
+def _document(host: HostIdentity, cluster: Cluster, layout: Layout, sections: Mapping[str, Mapping[str, Value]]) -> str:
     top = {"id": host.id, "data_dir": str(layout.data_dir), "zone": cluster.zone, "datacenter": cluster.datacenter}
     tables = {name: values for name, values in sections.items() if values}
     return HEADER + tomlkit.dumps(top | tables)

@@ -29,7 +29,7 @@ from discovery.cli.setup.layout import Layout
 from discovery.cli.setup.local import LocalDaemon, set_options
 from discovery.client.http import Client, path, with_query
 from discovery.containers.model import overlay_files
-from discovery.containers.model.overlay_files import Report
+from discovery.containers.model.overlay_files import InstalledNetwork
 from discovery.containers.model.selection import Sources
 from discovery.containers.network.kernel import control, probes
 from discovery.containers.network.model import plan
@@ -243,7 +243,7 @@ def add(daemon: LocalDaemon, wanted: OverlayOptions, progress: Progress) -> Loca
 
 
 def _wait_for_tunnel(daemon: LocalDaemon) -> None:
-    report = StateFile(overlay_runner.directory_of(daemon.layout) / overlay_files.REPORT, Report())
+    report = StateFile(overlay_runner.directory_of(daemon.layout) / overlay_files.REPORT, InstalledNetwork())
 
     def has_tunnel() -> bool:
         for condition in daemon.conditions() or ():

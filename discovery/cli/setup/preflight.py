@@ -15,7 +15,7 @@ import click
 from discovery.base.credentials import client_tls
 from discovery.base.syntax import inputs
 from discovery.cli.common import output
-from discovery.cli.setup.configuration import Host, Member
+from discovery.cli.setup.configuration import HostIdentity, Member
 from discovery.cli.setup.errors import FIREWALL_HINT, SetupError
 from discovery.cli.setup.layout import Layout
 
@@ -75,7 +75,7 @@ def check_directories(layout: Layout, own: Collection[Path] = ()) -> None:
         )
 
 
-def check_ports(host: Host, is_edge: bool) -> None:
+def check_ports(host: HostIdentity, is_edge: bool) -> None:
     """Check that the daemon can bind all its addresses at the same time."""
     listeners = [] if is_edge else [("--raft-port", host.address, host.raft_port, socket.SOCK_STREAM)]
     for address in host.listen_addresses(is_edge):

@@ -39,7 +39,7 @@ from discovery.cli.setup import (
     runners,
     saved_ca,
 )
-from discovery.cli.setup.configuration import Cluster, Host
+from discovery.cli.setup.configuration import Cluster, HostIdentity
 from discovery.cli.setup.errors import Refused, SetupError
 from discovery.cli.setup.firewall import check, traffic
 from discovery.cli.setup.layout import PRIVATE, PUBLIC, Layout, NewFiles, write
@@ -160,7 +160,7 @@ def _blaming_the_firewall(daemon: LocalDaemon) -> Iterator[None]:
         raise type(error)(message, "run those commands, then this command again") from error
 
 
-def _try_to_add(host: Host, node: remote.Remote) -> None:
+def _try_to_add(host: HostIdentity, node: remote.Remote) -> None:
     """Ask one node, once, to add this host. Raise only a refusal, which then proves that the host was not added."""
     try:
         node.add_member(host.id, host.raft, host.url)
@@ -220,7 +220,7 @@ def _add_containers(daemon: LocalDaemon, options: Options, permit: tuple[JoinTok
     return options
 
 
-def _choose_host(options: Options, address: str | None) -> Host:
+def _choose_host(options: Options, address: str | None) -> HostIdentity:
     id = options.id or this_host.label(socket.gethostname())
     if not model.is_label(id) or id == "localhost":
         rule = "a unique name of at most 63 letters, digits and hyphens"
@@ -228,10 +228,10 @@ def _choose_host(options: Options, address: str | None) -> Host:
     if address is None:
         raise SetupError("cannot choose an address, because this host has no default route", "pass --address")
     ports = (options.http_port or 8500, options.dns_port or 8600, options.raft_port or 8300)
-    return Host(id, address, *ports, options.dns_names, options.locality or "")
+    return HostIdentity(id, address, *ports, options.dns_names, options.locality or "")
 
 
-def _check_host(options: Options, host: Host, is_edge: bool) -> None:
+def _check_host(options: Options, host: HostIdentity, is_edge: bool) -> None:
     if options.systemd:
         runners.check_systemd(options.layout)
     preflight.check_directories(options.layout, _restore_files(options.layout) if options.restore else ())
@@ -243,7 +243,7 @@ def _check_host(options: Options, host: Host, is_edge: bool) -> None:
 @contextlib.contextmanager
 def _first_setup(
     options: Options,
-    host: Host,
+    host: HostIdentity,
     cluster: Cluster,
     is_edge: bool,
     header: Header | None = None,
@@ -279,7 +279,7 @@ def _first_setup(
         raise
 
 
-def write_certificates(files: NewFiles, layout: Layout, host: Host, cluster: Cluster) -> None:
+def write_certificates(files: NewFiles, layout: Layout, host: HostIdentity, cluster: Cluster) -> None:
     """Write a node's credentials. Its certificate comes last, so a node that has it has all of them."""
     authority = ca.find_authority(cluster.ca.encode(), cluster.ca_key.encode())
     subject = ca.Subject(host.id, ("localhost", *host.dns_names), host.listen_addresses(is_edge=False))

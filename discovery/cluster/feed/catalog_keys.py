@@ -2,8 +2,8 @@
 
 Consul nodes, prepared queries, the cluster settings, the state of site syncs and service addresses are keys in the
 store. Workers receive each as a *pseudo-instance*: an instance in the namespace ``""``, whose ID is the key. That of an
-agent has its :class:`discovery.base.traffic.hosts.Host` as JSON in the field ``host``. That of a service address has
-its record there. A worker decodes them to the types of :mod:`.records`.
+agent has its :class:`discovery.base.traffic.hosts.NetworkedHost` as JSON in the field ``host``. That of a service
+address has its record there. A worker decodes them to the types of :mod:`.records`.
 """
 
 from typing import Final
@@ -19,7 +19,7 @@ from discovery.base.reserved_keys.core_keys import NODES, SETTINGS
 from discovery.base.reserved_keys.prepared_queries import failover_names
 from discovery.base.reserved_keys.sync_keys import SITE_ROOT
 from discovery.base.traffic import placement
-from discovery.base.traffic.hosts import Host, HostNetwork
+from discovery.base.traffic.hosts import HostNetwork, NetworkedHost
 from discovery.base.validation import address_rules
 
 DNS_LOCATIONS: Final = {
@@ -141,10 +141,10 @@ def _node(key: str, value: bytes) -> model.Instance | None:
 
 def _encode_host(node: _Node) -> str:
     locality = placement.from_consul(node.locality) if isinstance(node.locality, dict) else ""
-    return msgspec.json.encode(Host(node.name, node.address, node.network, locality)).decode()
+    return msgspec.json.encode(NetworkedHost(node.name, node.address, node.network, locality)).decode()
 
 
-def own_host_instance(host: Host) -> model.Instance:
+def own_host_instance(host: NetworkedHost) -> model.Instance:
     """Return the pseudo-instance :data:`OWN_HOST`."""
     return model.Instance(*OWN_HOST, (), host=msgspec.json.encode(host).decode())
 

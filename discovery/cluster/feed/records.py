@@ -12,23 +12,23 @@ from discovery.base.reserved_keys import service_addresses
 from discovery.base.reserved_keys.core_keys import NODES, SETTINGS
 from discovery.base.reserved_keys.service_addresses import AddressRecord
 from discovery.base.reserved_keys.sync_keys import SITE_ROOT
-from discovery.base.traffic.hosts import Host
+from discovery.base.traffic.hosts import NetworkedHost
 from discovery.cluster.feed.catalog_keys import DNS_LOCATIONS, OWN_HOST
 
-_host_decoder: Final = msgspec.json.Decoder(Host)
+_host_decoder: Final = msgspec.json.Decoder(NetworkedHost)
 
 
 class OwnHost(NamedTuple):
     """The host of the worker's daemon, with what only that daemon knows."""
 
-    host: Host | None
+    host: NetworkedHost | None
 
 
 class AgentHost(NamedTuple):
     """The host of a node in the catalog, or ``None`` if it is gone or is no agent."""
 
     name: str
-    host: Host | None
+    host: NetworkedHost | None
 
 
 class ServiceAddress(NamedTuple):

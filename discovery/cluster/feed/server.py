@@ -26,7 +26,7 @@ from discovery.base import limits
 from discovery.base.conditions import SILENT_WORKER, Condition
 from discovery.base.mappings import changed_keys
 from discovery.base.model import ChangeSet, Instance, InstanceRecord
-from discovery.base.traffic.hosts import Host
+from discovery.base.traffic.hosts import NetworkedHost
 from discovery.cluster.feed import catalog_keys, frames, silence
 from discovery.cluster.feed.connection import (
     WorkerConnection,
@@ -178,7 +178,7 @@ class FeedHub:
         if changed or self.overrides is None:
             self._set_overrides(overrides, [*changed, *self._own_host])
 
-    def set_own_host(self, host: Host) -> None:
+    def set_own_host(self, host: NetworkedHost) -> None:
         """Describe this host to the workers. It is an override, so it reaches them without a quorum."""
         self._own_host = {catalog_keys.OWN_HOST: catalog_keys.own_host_instance(host)}
         if self.overrides is not None:

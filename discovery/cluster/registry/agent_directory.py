@@ -12,7 +12,7 @@ from discovery.base.reserved_keys import core_keys
 from discovery.base.reserved_keys.agents import LIVENESS_CHECK, is_loopback, liveness_key
 from discovery.base.reserved_keys.core_keys import ALIVE, NODES
 from discovery.base.traffic import placement, reach
-from discovery.base.traffic.hosts import Host, HostNetwork, Hosts
+from discovery.base.traffic.hosts import HostNetwork, Hosts, NetworkedHost
 from discovery.cluster.registry.served import ServedRegistry
 
 _AGENT_ALIVE: Final = f"{ALIVE}/"  # a node check has an empty service
@@ -125,7 +125,7 @@ class AgentDirectory:
 
     # Viewpoints
 
-    def set_own(self, host: Host) -> None:
+    def set_own(self, host: NetworkedHost) -> None:
         """Describe this daemon's host."""
         self.hosts.set_own(host)
         self._report_hosts()
@@ -206,10 +206,10 @@ def _read(name: str, value: bytes) -> _Node | None:
     return node if node is not None and node.name == name else None
 
 
-def _host(node: _Node | None) -> Host | None:
+def _host(node: _Node | None) -> NetworkedHost | None:
     if node is None or not node.role:
         return None
-    return Host(node.name, node.address, node.network, placement.from_consul(node.locality))
+    return NetworkedHost(node.name, node.address, node.network, placement.from_consul(node.locality))
 
 
 def _entry(node: _Node) -> _Entry:

@@ -17,7 +17,7 @@ from discovery.base.naming.environments import namespace_in
 from discovery.base.reserved_keys import project_keys, service_addresses
 from discovery.base.reserved_keys.agents import stored_flags
 from discovery.base.text import brief
-from discovery.base.traffic.hosts import Host
+from discovery.base.traffic.hosts import NetworkedHost
 from discovery.base.traffic.projects import ContainerService
 from discovery.base.traffic.reach import CONTAINER_ID
 from discovery.base.traffic.roles import Project, RoleRequest, Roles
@@ -88,7 +88,7 @@ class Projects(NamedTuple):
                     found.add(f"{namespace}/{copy.name}")
         return found
 
-    def _hosts(self) -> Iterator[Host]:
+    def _hosts(self) -> Iterator[NetworkedHost]:
         return filter(None, map(self.agents.hosts.named, sorted(self.agents.hosts.names())))
 
     # Plans

@@ -1,7 +1,7 @@
 """The records of the overlay that are also saved, each by its owner and only for its next start. No I/O.
 
-The daemon owns :class:`Services`, and the container process owns :class:`Membership` and :class:`Report`. Fields must
-keep their names and their order.
+The daemon owns :class:`Services`, and the container process owns :class:`Membership` and :class:`InstalledNetwork`.
+Fields must keep their names and their order.
 """
 
 from typing import Final
@@ -124,7 +124,7 @@ class ClusterAddress(msgspec.Struct, frozen=True):
     unmapped: Unmapped | None = None
 
 
-class Report(msgspec.Struct, frozen=True):
+class InstalledNetwork(msgspec.Struct, frozen=True):
     """What the container process has installed in the kernel.
 
     Args:

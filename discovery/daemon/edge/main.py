@@ -44,7 +44,7 @@ from discovery.daemon.frontend.own_host import OwnHost
 from discovery.daemon.frontend.servers import Frontend, report_liveness
 from discovery.daemon.node.client_files import ClientFiles, find_ca_file
 from discovery.host.agent import record_file
-from discovery.host.agent.host import Host
+from discovery.host.agent.host import RecordKeeper
 from discovery.host.agent.loop import AgentLoop
 from discovery.host.agent.port_watch import PortWatch
 from discovery.host.agent.service import LocalServices
@@ -96,7 +96,7 @@ class Edge:
         )
 
         file = record_file.RecordFile(data_dir, config.id, record_file.boot_id(), is_upgrade=control.is_upgrade)
-        self._host = Host(file, replica, self._hub.override, self._token)
+        self._host = RecordKeeper(file, replica, self._hub.override, self._token)
         lock = agent.lock_id(data_dir, self._host.record.boot)
         description = msgspec.structs.replace(self._own.agent, id=agent.load_id(data_dir), lock=lock)
         self._own.set_agent(self._host.identify(description))

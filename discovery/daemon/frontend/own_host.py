@@ -16,7 +16,7 @@ from discovery.base.naming.environments import namespace_in
 from discovery.base.reserved_keys.agents import AgentInfo
 from discovery.base.system import host
 from discovery.base.system.tasks import BackgroundTasks
-from discovery.base.traffic.hosts import Host
+from discovery.base.traffic.hosts import NetworkedHost
 from discovery.base.traffic.projects import ContainerService
 from discovery.base.validation.address_rules import canonical_host, host_rule
 from discovery.cluster.registry.agent_directory import AgentDirectory
@@ -107,7 +107,7 @@ class OwnHost:
         agent = msgspec.structs.replace(agent, network=network)
         self.agent = agent
 
-        own = Host(agent.name, agent.address, network, agent.locality, service_addresses=self._installer.state)
+        own = NetworkedHost(agent.name, agent.address, network, agent.locality, service_addresses=self._installer.state)
         AgentDirectory.of(self._registry).set_own(own)
         containers = self._settings.config.containers
         for_workers = msgspec.structs.replace(

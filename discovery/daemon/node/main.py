@@ -59,7 +59,7 @@ from discovery.daemon.node.rotation import Rotator
 from discovery.daemon.node.setting_defaults import SettingDefaults
 from discovery.dns.zone.settings import DnsSettings
 from discovery.host.agent import record_file
-from discovery.host.agent.host import Host
+from discovery.host.agent.host import RecordKeeper
 from discovery.host.agent.port_watch import PortWatch
 from discovery.host.agent.service import LocalServices
 from discovery.host.liveness.host_monitor import HostMonitor
@@ -118,7 +118,7 @@ class Node:
 
         boot = record_file.boot_id()
         file = record_file.RecordFile(Path(config.data_dir), config.id, boot, is_upgrade=control.is_upgrade)
-        self._host = Host(file, registry, self._hub.override)
+        self._host = RecordKeeper(file, registry, self._hub.override)
         self._own.set_agent(self._host.identify(self._own.agent))
         self._checks = check_runner(registry, config, lambda: self._own.agent.address, abort_process)
         self._services = self._local_services()

@@ -25,8 +25,8 @@ from discovery.base.credentials.rotation_plan import (
     ACTIONS,
     NAMES,
     Credential,
+    CredentialState,
     Progress,
-    Report,
     Step,
     StepRequest,
     Waiting,
@@ -137,8 +137,8 @@ class Rotator:
         async with self._stepping:
             term, credential = await self._raft.confirm(), request.credential
             members = [member.id for member in self._raft.status().members]
-            results = await self._ask_all(members, _REPORT_RPC, _Order(term, credential), Report)
-            reports = {node: result for node, result in results.items() if isinstance(result, Report)}
+            results = await self._ask_all(members, _REPORT_RPC, _Order(term, credential), CredentialState)
+            reports = {node: result for node, result in results.items() if isinstance(result, CredentialState)}
             if waiting := self._blockers(results):
                 return Progress(request.replace, "begin", waiting)
             if request.distrust:
@@ -164,7 +164,7 @@ class Rotator:
             notes += _left_behind({name: ca for name, ca in agents.items() if name not in pods})
         return Progress(request.replace, step.action, step.waiting or self._blockers(failed), tuple(notes))
 
-    async def _distrust(self, request: StepRequest, term: int, reports: Mapping[str, Report]) -> Progress:
+    async def _distrust(self, request: StepRequest, term: int, reports: Mapping[str, CredentialState]) -> Progress:
         step = rotation_plan.decide_distrust(reports, force=request.force)
         results = await self._ask_all(list(step.nodes), _ORDER_RPC, _Order(term, "ca", step), str)
         if waiting := step.waiting or self._blockers(results):
@@ -188,7 +188,7 @@ class Rotator:
         alive = {member.id for member in self._raft.status().members if member.alive}
         waiting = []
         for node, result in results.items():
-            if isinstance(result, Report) and result.obstacle:
+            if isinstance(result, CredentialState) and result.obstacle:
                 raise Conflict(f"{node} {result.obstacle}")
             if isinstance(result, RegistryError) and node not in alive:
                 remedy = f"start it or, if it is lost, run `discovery members remove {node}`"
@@ -252,16 +252,16 @@ class Rotator:
                 await self._raft.reauthenticate()
             self._inactive.remove(credential)
 
-    async def _report(self, peer: str, order: _Order) -> Report:
+    async def _report(self, peer: str, order: _Order) -> CredentialState:
         async with self._led_by(peer, order) as keyring:
             if obstacle := await asyncio.to_thread(keyring.obstacle):
-                return Report(self._raft.incarnation, "", obstacle=obstacle)
+                return CredentialState(self._raft.incarnation, "", obstacle=obstacle)
             if not self._raft.transport.public_key:
                 (self._raft.transport.public_key,) = await self._call("public_key")
             state = None if keyring.journal is None else keyring.journal.rotation
             bundle = self._certificates.bundle_digest() if order.credential == "ca" else ""
             current, is_renewing = await asyncio.to_thread(keyring.current), self._certificates.are_services_renewing()
-            return Report(self._raft.incarnation, current, state, bundle, is_renewing=is_renewing)
+            return CredentialState(self._raft.incarnation, current, state, bundle, is_renewing=is_renewing)
 
     async def _obey(self, peer: str, order: _Order) -> str:
         """Carry out a step, and return a note for the operator or an empty string."""

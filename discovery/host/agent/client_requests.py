@@ -19,7 +19,7 @@ from discovery.base.errors import NotApplied, RegistryError
 from discovery.base.traffic.health import CheckStatus
 from discovery.host.agent import transitions
 from discovery.host.agent.entries import Location, Name
-from discovery.host.agent.host import Host
+from discovery.host.agent.host import RecordKeeper
 from discovery.host.agent.permission import Proof
 from discovery.host.agent.results import Source
 from discovery.host.agent.row import Row
@@ -30,20 +30,20 @@ DELIVERY_WAIT_S: Final = 3.0
 DELIVERY_POLL_S: Final = 0.02
 
 
-def requesting(host: Host, name: Name) -> Request:
+def requesting(host: RecordKeeper, name: Name) -> Request:
     """Return a context manager that holds back corrections while a client changes an entry. Enter it at once."""
     may_wait = bool(host.turns.corrections) or not host.record.in_contact
     return Request(host.turns.requests, name, partial(_wait_for_corrections, host) if may_wait else None)
 
 
-async def _wait_for_corrections(host: Host, name: Name) -> None:
+async def _wait_for_corrections(host: RecordKeeper, name: Name) -> None:
     if host.may_regain_contact:  # the record must not miss the change
         await _wait(host, lambda: not host.may_regain_contact)
     if (done := host.turns.corrections.get(name)) is not None:
         await done.wait()
 
 
-async def _wait(host: Host, is_done: Callable[[], bool]) -> None:
+async def _wait(host: RecordKeeper, is_done: Callable[[], bool]) -> None:
     """Wait briefly for the reconciler to bring something about."""
     host.wake()
     deadline_s = host.clock() + DELIVERY_WAIT_S
@@ -51,7 +51,7 @@ async def _wait(host: Host, is_done: Callable[[], bool]) -> None:
         await asyncio.sleep(DELIVERY_POLL_S)
 
 
-async def _wait_for_correction(host: Host, name: Name, is_done: Callable[[], bool]) -> None:
+async def _wait_for_correction(host: RecordKeeper, name: Name, is_done: Callable[[], bool]) -> None:
     """Wait briefly for the correction of an entry, which goes ahead of those for which nobody waits."""
     host.awaited[name] = None
     try:
@@ -60,7 +60,7 @@ async def _wait_for_correction(host: Host, name: Name, is_done: Callable[[], boo
         host.awaited.pop(name, None)
 
 
-def vouch(host: Host, name: Name, token: str, *, is_own_client: bool) -> None:
+def vouch(host: RecordKeeper, name: Name, token: str, *, is_own_client: bool) -> None:
     """Make a token with which a client may change an entry the proof of that entry.
 
     A valid proof stays if the client may be an operator, or if an undelivered registration depends on it.
@@ -78,7 +78,7 @@ def vouch(host: Host, name: Name, token: str, *, is_own_client: bool) -> None:
 # Registrations and deregistrations that the cluster has answered
 
 
-async def registered(host: Host, names: Iterable[Name], token: str, sent_s: float) -> None:
+async def registered(host: RecordKeeper, names: Iterable[Name], token: str, sent_s: float) -> None:
     """Note registrations that the registry has acknowledged, and save what a crash must not lose.
 
     A node finds the entries again in its log, but not their proofs. Only a heartbeat would bring those again.
@@ -99,7 +99,7 @@ async def registered(host: Host, names: Iterable[Name], token: str, sent_s: floa
         await host.saver.save_changes()
 
 
-def deregistered(host: Host, name: Name, *, is_unanswered: bool) -> None:
+def deregistered(host: RecordKeeper, name: Name, *, is_unanswered: bool) -> None:
     """Note that a local client has asked for the removal of an entry, which no restore may then undo.
 
     Args:
@@ -111,7 +111,7 @@ def deregistered(host: Host, name: Name, *, is_unanswered: bool) -> None:
         host.changed()
 
 
-def removal_accepted(host: Host, name: Name, *, keeps_stop: bool) -> None:
+def removal_accepted(host: RecordKeeper, name: Name, *, keeps_stop: bool) -> None:
     """Note that the cluster has applied a deregistration that the host also owes it.
 
     Args:
@@ -125,7 +125,7 @@ def removal_accepted(host: Host, name: Name, *, keeps_stop: bool) -> None:
         host.publisher.publish()
 
 
-def write_answered(host: Host, name: Name, sent_s: float, *, is_removal: bool, is_accepted: bool) -> None:
+def write_answered(host: RecordKeeper, name: Name, sent_s: float, *, is_removal: bool, is_accepted: bool) -> None:
     """End what a request has asked the host for, because the cluster has refused it, or has accepted its entry."""
     record = host.record
     row = record.row(name)
@@ -143,7 +143,7 @@ def write_answered(host: Host, name: Name, sent_s: float, *, is_removal: bool, i
 # Writes that the host takes in place of the cluster
 
 
-def declare(host: Host, before: Row, after: Row, proof: Proof, sent_s: float) -> bool:
+def declare(host: RecordKeeper, before: Row, after: Row, proof: Proof, sent_s: float) -> bool:
     """Record a write that :mod:`.commands` has worked out, and return whether it counts. Then call :func:`show`."""
     if host.is_duplicate() or not _takes(host, before, after, sent_s):
         return False
@@ -151,7 +151,7 @@ def declare(host: Host, before: Row, after: Row, proof: Proof, sent_s: float) ->
     return True
 
 
-def _takes(host: Host, before: Row, after: Row, sent_s: float) -> bool:
+def _takes(host: RecordKeeper, before: Row, after: Row, sent_s: float) -> bool:
     """Return whether a write may count. A stop or a status adds no address, so it has fewer conditions."""
     is_stop = after.declared is None
     adds_nothing = is_stop or after.is_status
@@ -167,7 +167,7 @@ def _takes(host: Host, before: Row, after: Row, sent_s: float) -> bool:
     return host.is_stale or (is_stop and after.is_container)
 
 
-async def show(host: Host) -> int:
+async def show(host: RecordKeeper) -> int:
     """Show the changes in the record at once, and save them. Return the version of the record that has them."""
     version = host.record.version
     if host.record.changed:  # every client repeats its request
@@ -177,7 +177,7 @@ async def show(host: Host) -> int:
     return version
 
 
-def withdraw(host: Host, name: Name, token: str, sent_s: float) -> None:
+def withdraw(host: RecordKeeper, name: Name, token: str, sent_s: float) -> None:
     """Accept the deregistration of a Consul service. Then call :func:`show`."""
     before = host.draft(name)
     if sent_s >= before.changed_s:
@@ -185,7 +185,7 @@ def withdraw(host: Host, name: Name, token: str, sent_s: float) -> None:
         host.record.put(transitions.written(before, after, host.proofs.of(token), sent_s, host.situation()))
 
 
-async def finish_removal(host: Host, name: Name) -> None:
+async def finish_removal(host: RecordKeeper, name: Name) -> None:
     """Wait until a pending deregistration of an entry is delivered. Raises NotApplied.
 
     Call this before registering the entry again, so that the two reach the registry in the client's order.
@@ -195,7 +195,7 @@ async def finish_removal(host: Host, name: Name) -> None:
         raise NotApplied(f"this agent has not delivered the earlier deregistration of {name} yet; retry")
 
 
-async def finish_delivery(host: Host, name: Name) -> None:
+async def finish_delivery(host: RecordKeeper, name: Name) -> None:
     """Wait until the registry has all that the host has accepted for an entry. Raises NotApplied."""
     await _wait_for_correction(host, name, lambda: not host.record.row(name).is_owed)
     if host.record.row(name).is_owed:
@@ -205,7 +205,7 @@ async def finish_delivery(host: Host, name: Name) -> None:
 # TTL reports
 
 
-def _is_behind(host: Host, row: Row) -> bool:
+def _is_behind(host: RecordKeeper, row: Row) -> bool:
     """Return whether the registry lacks an entry or an earlier report for it."""
     if row.entry is None:
         return False
@@ -213,7 +213,7 @@ def _is_behind(host: Host, row: Row) -> bool:
     return is_inherited or row.is_owed or any(result.source == "pending" for result in row.results.values())
 
 
-def must_queue(host: Host, row: Row) -> bool:
+def must_queue(host: RecordKeeper, row: Row) -> bool:
     """Return whether the agent must accept a TTL report itself, and deliver it later.
 
     That is so if the registry is out of reach, or if the report could overtake a correction of its entry.
@@ -222,7 +222,9 @@ def must_queue(host: Host, row: Row) -> bool:
     return host.is_cut_off or row.name in host.turns.corrections or is_behind
 
 
-def report(host: Host, id: str, status: CheckStatus, output: str, source: Source, token: str, sent_s: float) -> None:
+def report(
+    host: RecordKeeper, id: str, status: CheckStatus, output: str, source: Source, token: str, sent_s: float
+) -> None:
     """Note a report for a TTL check, which the registry has acknowledged (``host``) or lacks (``pending``)."""
     if (row := host.record.with_ttl_check(id)) is None:
         return
@@ -232,7 +234,9 @@ def report(host: Host, id: str, status: CheckStatus, output: str, source: Source
         host.publisher.publish()
 
 
-async def accept_report(host: Host, id: str, status: CheckStatus, output: str, token: str, sent_s: float) -> bool:
+async def accept_report(
+    host: RecordKeeper, id: str, status: CheckStatus, output: str, token: str, sent_s: float
+) -> bool:
     """Accept a TTL report in place of the registry, save it, and wait briefly for its delivery.
 
     Return false if the check no longer exists. Raises OutcomeUnknown if the report is neither delivered nor saved.
@@ -254,7 +258,7 @@ async def accept_report(host: Host, id: str, status: CheckStatus, output: str, t
     return host.record.with_ttl_check(id) is not None
 
 
-async def _renew_check(host: Host, row: Row, id: str) -> None:
+async def _renew_check(host: RecordKeeper, row: Row, id: str) -> None:
     """Try to restart the TTL of a check. A node that has lost only its link to the leader can still do that."""
     checks = () if row.copy is None else row.copy.checks
     if lease := {check.id: check.lease for check in checks}.get(id):
@@ -266,7 +270,7 @@ async def _renew_check(host: Host, row: Row, id: str) -> None:
 # Heartbeats
 
 
-def renewing(host: Host, name: Name, lease: int, token: str, sent_s: float) -> bool:
+def renewing(host: RecordKeeper, name: Name, lease: int, token: str, sent_s: float) -> bool:
     """Note that a client tries to renew a lease. Return whether its instance may be restored."""
     row = transitions.renewed(host.record.row(name), lease, sent_s, host.situation())
     if row is None:
@@ -277,7 +281,7 @@ def renewing(host: Host, name: Name, lease: int, token: str, sent_s: float) -> b
     return True
 
 
-async def wait_restored(host: Host, location: Location) -> bool:
+async def wait_restored(host: RecordKeeper, location: Location) -> bool:
     """Wait briefly for an instance to be restored. Return false if the agent has given it up."""
     name = Name.of_instance(*location)
 

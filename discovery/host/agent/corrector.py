@@ -11,7 +11,7 @@ from discovery.base.errors import ClientError, Forbidden, Unauthorized
 from discovery.cluster.catalog.fields import ConsulError
 from discovery.host.agent import decisions, entries, transitions
 from discovery.host.agent.entries import Correction, Name, Outcome
-from discovery.host.agent.host import Host
+from discovery.host.agent.host import RecordKeeper
 from discovery.host.agent.permission import Credentials, Proof
 from discovery.host.agent.row import NEVER, Row, Situation
 from discovery.host.agent.transport import REFUSAL_RETRY_S, Transport, send_all
@@ -36,7 +36,7 @@ _WAITING: Final = _Phase(_ACTIONS.index("restore"), has_no_heartbeats=False)
 class Corrector:
     """The sender of one host's corrections. Each is decided just before it is sent."""
 
-    def __init__(self, host: Host, transport: Transport) -> None:
+    def __init__(self, host: RecordKeeper, transport: Transport) -> None:
         self._host: Final = host
         self._record: Final = host.record
         self._transport: Final = transport

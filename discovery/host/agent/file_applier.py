@@ -21,7 +21,7 @@ from discovery.host.agent import client_requests, transitions, versions
 from discovery.host.agent.entries import Entry, Name
 from discovery.host.agent.files import plan, registration
 from discovery.host.agent.files.model import Definition, Directory
-from discovery.host.agent.host import Host
+from discovery.host.agent.host import RecordKeeper
 from discovery.host.agent.transport import REFUSAL_RETRY_S, Transport, send_all
 from discovery.host.checks.scripts import Scripts
 
@@ -45,7 +45,7 @@ class FileApplier:
     def __init__(
         self,
         load: Callable[[bool], Directory] | None,
-        host: Host,
+        host: RecordKeeper,
         transport: Transport,
         scripts: Scripts,
         allowlist: Allowlist,

@@ -62,7 +62,7 @@ def _without_proof(names: list[Name]) -> Condition:
 _uptime_s: Final = partial(time.clock_gettime, time.CLOCK_BOOTTIME)  # unlike the monotonic clock, it runs in a suspend
 
 
-class Host:
+class RecordKeeper:
     """A record with its store, its file and its clock. Run :meth:`watch` and the ``saver`` as tasks.
 
     Args:

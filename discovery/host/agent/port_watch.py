@@ -23,7 +23,7 @@ from discovery.base.traffic.marks import REASONS, host_of
 from discovery.cluster.registry.served import ServedRegistry
 from discovery.host.agent.closed_ports import ClosedPorts, Endpoint, is_watchable
 from discovery.host.agent.entries import Location, location_of
-from discovery.host.agent.host import Host
+from discovery.host.agent.host import RecordKeeper
 from discovery.host.checks.accept_queues import AcceptQueues
 
 logger: Final = logging.getLogger(__name__)
@@ -49,7 +49,7 @@ class PortWatch:
     """
 
     def __init__(
-        self, host: Host, state: ServedRegistry, send: Callable[[tuple[PortState, ...]], Awaitable[object]]
+        self, host: RecordKeeper, state: ServedRegistry, send: Callable[[tuple[PortState, ...]], Awaitable[object]]
     ) -> None:
         self._host: Final = host
         self._state: Final = state

@@ -29,7 +29,7 @@ Overrides = Mapping[Location, InstanceRecord | None]
 
 
 class Source(Protocol):
-    """The part of :class:`.host.Host` that the publisher reads."""
+    """The part of :class:`.host.RecordKeeper` that the publisher reads."""
 
     record: HostRecord
     is_duplicate: Callable[[], bool]

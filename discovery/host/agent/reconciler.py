@@ -12,7 +12,7 @@ from discovery.cluster.catalog.checks.allowlist import Allowlist
 from discovery.host.agent.corrector import Corrector
 from discovery.host.agent.file_applier import FileApplier
 from discovery.host.agent.files.model import Directory
-from discovery.host.agent.host import Host
+from discovery.host.agent.host import RecordKeeper
 from discovery.host.agent.transport import Transport
 from discovery.host.checks.scripts import Scripts
 
@@ -35,7 +35,7 @@ class Reconciler:
     def __init__(
         self,
         load: Callable[[bool], Directory] | None,
-        host: Host,
+        host: RecordKeeper,
         transport: Transport,
         scripts: Scripts,
         allowlist: Allowlist,

@@ -8,7 +8,7 @@ from discovery.base.config.schema import Config
 from discovery.base.system import file_changes
 from discovery.base.system.tasks import BackgroundTasks
 from discovery.host.agent.files.source import Source
-from discovery.host.agent.host import Host
+from discovery.host.agent.host import RecordKeeper
 from discovery.host.agent.reconciler import Reconciler
 from discovery.host.agent.transport import Transport
 from discovery.host.checks.runner import Runner
@@ -24,7 +24,7 @@ class LocalServices:
     def __init__(
         self,
         config: Config,
-        host: Host,
+        host: RecordKeeper,
         transport: Transport,
         checks: Runner,
         reload_config: Callable[[], Awaitable[None]],

@@ -19,7 +19,7 @@ from discovery.base.model import CHECK_TYPES, ChangeSet, InstanceRecord
 from discovery.base.system import resources
 from discovery.base.system.tasks import BackgroundTasks, wait_for_event
 from discovery.cluster.catalog.checks.allowlist import Allowlist
-from discovery.cluster.catalog.checks.results import ConsulCheck, Outcome, Report, Status
+from discovery.cluster.catalog.checks.results import ConsulCheck, Outcome, ResultBatch, Status
 from discovery.cluster.feed.frames import Sample
 from discovery.cluster.registry.served import ServedRegistry
 from discovery.cluster.registry.waiters import ChangeNotifier
@@ -88,7 +88,7 @@ class Backend(msgspec.Struct, frozen=True):
 
     address: Callable[[], str]
     consul: ConsulSource
-    submit: Callable[[Report], Awaitable[object]]
+    submit: Callable[[ResultBatch], Awaitable[object]]
     results_max: int = limits.VERDICTS_PER_COMMAND_MAX
     renewals_max: int = limits.HEARTBEATS_PER_REQUEST_MAX
     cluster: _Cluster = None
@@ -162,7 +162,7 @@ class Runner:
         if items := self._scheduler.renewals(self._clock(), self._backend.renewals_max, early=True):
             with contextlib.suppress(RegistryError, TimeoutError):
                 async with asyncio.timeout(FINAL_RENEWAL_S):
-                    await self._backend.submit(Report(renewals=tuple(items)))
+                    await self._backend.submit(ResultBatch(renewals=tuple(items)))
 
     def samples(self) -> Iterator[Sample]:
         """Yield the samples for ``/metrics``."""
@@ -353,7 +353,7 @@ class Runner:
             if not items:
                 continue
             try:
-                await self._backend.submit(Report(renewals=tuple(items)))
+                await self._backend.submit(ResultBatch(renewals=tuple(items)))
             except RegistryError as error:
                 logger.debug("cannot renew the leases of checked instances: %s", error.detail)
                 self._scheduler.retry_renewals(items)

@@ -21,7 +21,7 @@ from discovery.cluster.catalog.checks.results import (
     ConsulResult,
     Outcome,
     Renewal,
-    Report,
+    ResultBatch,
     Status,
 )
 from discovery.host.checks.assignment import assigned_node, first_probe_s, next_probe_s
@@ -301,7 +301,7 @@ class Scheduler:
         if result is not None:
             self._pending[subject.key] = result
 
-    def take_report(self, now: float, limit: int, brake_timeout_s: Callable[[str, str], float]) -> Report:
+    def take_report(self, now: float, limit: int, brake_timeout_s: Callable[[str, str], float]) -> ResultBatch:
         """Remove and return up to ``limit`` results. One that has no effect is queued again by the next probe.
 
         Args:
@@ -319,12 +319,12 @@ class Scheduler:
             since = subject.failing_since_s
             overdue = since is not None and now - since >= brake_timeout_s(*subject.owner)
             results.append(replace(result, overdue=True) if overdue else result)
-        return Report(
+        return ResultBatch(
             tuple(result for result in results if isinstance(result, Verdict)),
             tuple(result for result in results if isinstance(result, ConsulResult)),
         )
 
-    def report_submitted(self, report: Report, now: float, *, done: bool) -> None:
+    def report_submitted(self, report: ResultBatch, now: float, *, done: bool) -> None:
         """Handle the outcome of submitting a report. ``done`` is false if that failed.
 
         A result is skipped if its subject has changed meanwhile, so such a subject is evaluated again. A result that

@@ -30,7 +30,7 @@ UNLOCATED_S: Final = 60.0  # an edge opens its feed only after it has loaded the
 _NAMES_SHOWN: Final = 3
 
 
-class Report(msgspec.Struct, frozen=True, omit_defaults=True):
+class NodeObservations(msgspec.Struct, frozen=True, omit_defaults=True):
     """What one node observes.
 
     Args:
@@ -64,7 +64,7 @@ class HostDetector:
         self._is_alive = is_alive
         self.feeds_version = 0
         self._feeds: dict[str, frozenset[str]] = {}  # by node
-        self._reports: dict[str, tuple[Report, float]] = {}  # by node, with the time of arrival
+        self._reports: dict[str, tuple[NodeObservations, float]] = {}  # by node, with the time of arrival
         self._endpoints: dict[str, Endpoint] = {}  # by agent
         self._names: dict[Endpoint, list[str]] = {}
         self._by_address: dict[str, list[Endpoint]] = {}
@@ -131,7 +131,7 @@ class HostDetector:
         self._vouched = None
         self._routine_at = -math.inf
 
-    def receive(self, node: str, report: Report, now: float) -> bool:
+    def receive(self, node: str, report: NodeObservations, now: float) -> bool:
         """Take a node's report. Return false if the node must repeat it with its feeds."""
         if report.feeds is not None and report.feeds is not self._feeds.get(node):
             self._feeds[node] = report.feeds
@@ -145,7 +145,9 @@ class HostDetector:
                 history.is_reachable = False
         return True
 
-    def observe(self, own: Report, responses: Iterable[Response], marked: Collection[str], now: float) -> Report:
+    def observe(
+        self, own: NodeObservations, responses: Iterable[Response], marked: Collection[str], now: float
+    ) -> NodeObservations:
         """Take this node's observations, and return its report with the results of its probes.
 
         Args:
@@ -170,7 +172,7 @@ class HostDetector:
         self._reports[self._node] = (report, now)
         return report
 
-    def _recent_reports(self, age_s: float, now: float) -> dict[str, Report]:
+    def _recent_reports(self, age_s: float, now: float) -> dict[str, NodeObservations]:
         return {node: report for node, (report, at) in self._reports.items() if now - at < age_s}
 
     def _find_missing(self, now: float) -> None:

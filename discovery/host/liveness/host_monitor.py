@@ -21,7 +21,7 @@ from discovery.base.system import resources
 from discovery.base.system.tasks import BackgroundTasks
 from discovery.cluster.registry.agent_directory import AgentDirectory
 from discovery.cluster.registry.service import Registry
-from discovery.host.liveness.host_detector import REPORT_S, TICK_S, VOUCH_S, HostDetector, Report
+from discovery.host.liveness.host_detector import REPORT_S, TICK_S, VOUCH_S, HostDetector, NodeObservations
 from discovery.host.liveness.kernel import Acknowledgments, Feeds, Prober
 
 logger: Final = logging.getLogger(__name__)
@@ -32,7 +32,7 @@ SURVEY_S: Final = 0.5  # how often the members and agents are compared with the 
 PROBES_PER_TICK: Final = 200  # this many block the event loop for a few milliseconds
 PROPOSALS_MAX: Final = 128
 _NEEDS_FEEDS: Final = b"feeds"
-_decode_report: Final = msgspec.msgpack.Decoder(Report).decode
+_decode_report: Final = msgspec.msgpack.Decoder(NodeObservations).decode
 
 
 class HostMonitor:
@@ -59,7 +59,7 @@ class HostMonitor:
         self._voters: list[str] = []
         self._surveyed: object = None
         self._survey_at = -math.inf
-        self._reported = Report()
+        self._reported = NodeObservations()
         self._report_at = -math.inf
         self._feeds_at_peer: dict[str, frozenset[str] | None] = {}
         self._proposing: set[str] = set()
@@ -95,7 +95,7 @@ class HostMonitor:
         marked = self._registry.store.suspect_hosts
         feeds, overdue = acknowledgments.read(now)
         renewed = frozenset(name for name in marked if self._registry.agents.has_reported(name, VOUCH_S))
-        own = Report(feeds, overdue, renewed=renewed)
+        own = NodeObservations(feeds, overdue, renewed=renewed)
         report = self._detector.observe(own, self._prober.responses(now), marked, now)
 
         self._probe(now)
@@ -133,7 +133,7 @@ class HostMonitor:
 
     # Reports
 
-    def _send(self, report: Report, now: float) -> None:
+    def _send(self, report: NodeObservations, now: float) -> None:
         self._reported = report
         self._report_at = now + REPORT_S
         without_feeds = msgspec.structs.replace(report, feeds=None)

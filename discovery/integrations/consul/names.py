@@ -401,7 +401,7 @@ def _prepared_query(catalog: Catalog, zone: Origin, labels: Labels, rtype: int) 
 
 
 def _first_match(
-    catalog: Catalog, selection: prepared_query.Selection, rtype: int
+    catalog: Catalog, selection: prepared_query.QueryTarget, rtype: int
 ) -> tuple[ServiceRoster, InstanceGroup] | None:
     """Return the local instances that match a prepared query, or else those of its first failover site that has any."""
     service, criteria, mirrors = selection.service.lower().encode(), selection.criteria, catalog.mirrors

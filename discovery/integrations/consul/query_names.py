@@ -19,7 +19,7 @@ _KINDS: Final = frozenset({"tag", "meta", "node_meta", "passing"})
 _OPTIONS: Final = frozenset({"regexp", "remove_empty_tags"})
 
 
-class Selection(NamedTuple):
+class QueryTarget(NamedTuple):
     """The instances that a query selects, and its failover options."""
 
     service: str
@@ -28,7 +28,7 @@ class Selection(NamedTuple):
     datacenters: list[str]
 
 
-def evaluate(query: Instance, name: str, nodes: ServiceRoster | None) -> Selection | None:
+def evaluate(query: Instance, name: str, nodes: ServiceRoster | None) -> QueryTarget | None:
     """Return what a query selects, or ``None`` if the worker lacks the data to apply them.
 
     Args:
@@ -57,7 +57,7 @@ def evaluate(query: Instance, name: str, nodes: ServiceRoster | None) -> Selecti
     required = frozenset(pair for pair in pairs if pair[0] != "node_meta") - negated
     excluded = frozenset((kind, text[1:]) for kind, text in negated)
     mirrored = frozenset(pair for pair in pairs if pair[0] == "node_meta")
-    return Selection(service, Criteria(required, excluded, on_nodes, mirrored), nearest_n, datacenters)
+    return QueryTarget(service, Criteria(required, excluded, on_nodes, mirrored), nearest_n, datacenters)
 
 
 def _render(query: Instance, name: str) -> _Pairs:

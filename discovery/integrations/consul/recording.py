@@ -40,7 +40,7 @@ from discovery.base.reserved_keys import catalog_names
 from discovery.cluster.catalog.fields import ConsulError, object_field, string_field
 from discovery.host.agent import client_requests
 from discovery.host.agent.entries import Name
-from discovery.host.agent.host import Host
+from discovery.host.agent.host import RecordKeeper
 from discovery.host.agent.results import Source
 from discovery.host.agent.slow_requests import IfSlow
 from discovery.integrations.consul.api.agent import report_of
@@ -119,7 +119,7 @@ async def _service_in_body(call: Call) -> Name | None:
         return None  # the handler reports it
 
 
-async def _accept_saved(host: Host, call: Call) -> web.StreamResponse:
+async def _accept_saved(host: RecordKeeper, call: Call) -> web.StreamResponse:
     """Respond with 200 in place of the cluster. A Consul client does not repeat its request, so it must be on disk."""
 
     async def accept(request: ConsulRequest) -> web.StreamResponse:
@@ -129,7 +129,7 @@ async def _accept_saved(host: Host, call: Call) -> web.StreamResponse:
     return await with_plain_errors(accept)(call)
 
 
-async def _register(is_check: bool, host: Host, handler: Handler, call: Call) -> web.StreamResponse:
+async def _register(is_check: bool, host: RecordKeeper, handler: Handler, call: Call) -> web.StreamResponse:
     if not is_local(call):
         return await handler(call)
     try:
@@ -142,7 +142,7 @@ async def _register(is_check: bool, host: Host, handler: Handler, call: Call) ->
     return await note_registration(host, handler, call, Name("check" if is_check and not service_id else "service", id))
 
 
-async def _report(verb: str, host: Host, handler: Handler, call: Call) -> web.StreamResponse:
+async def _report(verb: str, host: RecordKeeper, handler: Handler, call: Call) -> web.StreamResponse:
     id, started_s = call.parameters["id"], host.clock()
     row = host.record.with_ttl_check(id)
     if row is None or not is_local(call):
@@ -190,7 +190,7 @@ async def _report(verb: str, host: Host, handler: Handler, call: Call) -> web.St
 
 
 async def _until_outage(
-    host: Host, handler: Handler, call: Call, accept_in_outage: Callable[[], Awaitable[bool]]
+    host: RecordKeeper, handler: Handler, call: Call, accept_in_outage: Callable[[], Awaitable[bool]]
 ) -> web.StreamResponse:
     """Wait for the cluster's response, unless the agent has meanwhile accepted the request in its place."""
     try:
@@ -200,14 +200,14 @@ async def _until_outage(
         return offline_writes.failure(call, error)
 
 
-async def _set_maintenance(host: Host, handler: Handler, call: Call) -> web.StreamResponse:
+async def _set_maintenance(host: RecordKeeper, handler: Handler, call: Call) -> web.StreamResponse:
     response = await handler(call)
     if response.status < 300 and is_local(call):
         client_requests.vouch(host, Name("service", call.parameters["id"]), request_token(call), is_own_client=False)
     return response
 
 
-async def _deregister_service(host: Host, handler: Handler, call: Call) -> web.StreamResponse:
+async def _deregister_service(host: RecordKeeper, handler: Handler, call: Call) -> web.StreamResponse:
     name = Name("service", call.parameters["id"])
     row = host.record.row(name)
     is_from_file = row.entry is not None and row.entry.is_from_file

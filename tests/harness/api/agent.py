@@ -14,7 +14,7 @@ from discovery.cluster.catalog.checks.allowlist import Allowlist
 from discovery.cluster.catalog.writer import CatalogWriter
 from discovery.daemon.node.local_services import NodeTransport
 from discovery.host.agent.entries import Name
-from discovery.host.agent.host import Host
+from discovery.host.agent.host import RecordKeeper
 from discovery.host.agent.reconciler import Reconciler
 from discovery.host.agent.record_file import RecordFile
 from discovery.host.checks.scripts import Scripts
@@ -27,7 +27,7 @@ class Agent:
         self.registry, self.now = registry, 0.0
         self.overrides: dict[str, str | None] = {}
         own_token = (lambda: "") if is_edge else None
-        self.host = Host(RecordFile(folder, "n1", boot), registry, self._override, own_token, lambda: self.now)
+        self.host = RecordKeeper(RecordFile(folder, "n1", boot), registry, self._override, own_token, lambda: self.now)
         self.info = self.host.identify(AgentInfo("n1", "10.0.0.1"))
         authorizer = Authorizer(registry, acl.global_access("none"), None)
         self.transport = NodeTransport(registry, self.info, Allowlist(), authorizer)

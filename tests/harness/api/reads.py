@@ -4,13 +4,13 @@ from typing import Any
 
 import msgspec
 
-from discovery.base.traffic.hosts import Host
+from discovery.base.traffic.hosts import NetworkedHost
 
 SERVICE = "/api/v1/namespaces/default/services/web"
 JSON = {"Accept": "application/json"}
 
 
-async def describe(client: Any, member: Host) -> None:
+async def describe(client: Any, member: NetworkedHost) -> None:
     body = msgspec.json.encode({"address": member.address, "network": member.network})
     response = await client.request("PUT", f"/api/v1/agents/{member.name}", body)
     assert response.status == 200, response.body

@@ -33,7 +33,7 @@ from discovery.base.reserved_keys import catalog_records
 from discovery.base.reserved_keys.agents import FILE_CLIENT, HEARTBEAT_S, AgentInfo, Registration
 from discovery.base.system import user_files
 from discovery.cluster.catalog import agent_membership
-from discovery.cluster.catalog.checks.results import ConsulResult, Report
+from discovery.cluster.catalog.checks.results import ConsulResult, ResultBatch
 from discovery.cluster.feed.edge_frames import LEVEL_HEADER
 from discovery.cluster.feed.server import FeedHub
 from discovery.daemon.edge import feed_client
@@ -190,7 +190,7 @@ class SimulatedEdge:
                 await self._send("POST", f"{path}/corrections", correction, self._on_behalf_of(FILE_CLIENT))
             else:
                 result = ConsulResult(catalog_records.key_of(check), check.modify, "passing", "TCP connect: Success")
-                await self._send("POST", f"{path}/checks", Report(consul=(result,)))
+                await self._send("POST", f"{path}/checks", ResultBatch(consul=(result,)))
         return False
 
 

@@ -22,7 +22,7 @@ from msgspec.structs import replace
 
 from discovery.base.model import Instance
 from discovery.base.traffic import reach
-from discovery.base.traffic.hosts import Host, HostNetwork
+from discovery.base.traffic.hosts import HostNetwork, NetworkedHost
 from discovery.cluster.feed import catalog_keys, frames
 from discovery.dns.transport.mmsg import BUFFER_COUNT
 from harness.bench.dns_load import on_cpu_s
@@ -35,7 +35,7 @@ ROUNDS: Final = 30
 ON_HOST: Final = "127.0.0.1"
 IN_CONTAINER: Final = "127.17.0.2"
 OWN_HOST: Final = catalog_keys.own_host_instance(
-    Host("n1", "192.0.2.1", HostNetwork(bridges=("127.17.0.0/16",), has_overlay=True, tracks_containers=True))
+    NetworkedHost("n1", "192.0.2.1", HostNetwork(bridges=("127.17.0.0/16",), has_overlay=True, tracks_containers=True))
 )
 _SERVICES: Final = range(ROUNDS * BUFFER_COUNT)
 _HEALTHY, _WITH_SUSPECT = _SERVICES[::2], _SERVICES[1::2]

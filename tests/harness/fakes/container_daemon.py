@@ -13,7 +13,7 @@ from discovery.base.traffic.calls import HostCalls
 from discovery.containers.link import API_SOCKET, LINK_SOCKET, Link, short_path
 from discovery.containers.model.host_names import HostNames
 from discovery.containers.model.messages import Greeting, Status
-from discovery.containers.model.overlay_files import Report
+from discovery.containers.model.overlay_files import InstalledNetwork
 from discovery.containers.model.settings import TrackerSettings
 from harness.api.registry import MemoryRegistry
 from harness.api.server import make_server
@@ -31,7 +31,7 @@ class FakeDaemon:
         self.registry = MemoryRegistry()
         self.link = Link()
         self.received: dict[type, Any] = {}
-        for kind in (HostCalls, HostNames, Report, Status):
+        for kind in (HostCalls, HostNames, InstalledNetwork, Status):
             self.link.on(kind, partial(self.received.__setitem__, kind))
 
     def greet(self, settings: TrackerSettings, **fields: Any) -> None:

@@ -3,15 +3,15 @@
 from typing import Any
 
 from discovery.base.model import Instance, Port
-from discovery.base.traffic.hosts import Host, HostNetwork
+from discovery.base.traffic.hosts import HostNetwork, NetworkedHost
 
 DOCKER = "172.17.0.0/16"
 
 
-def host(number: int, *bridges: str, **network: Any) -> Host:
+def host(number: int, *bridges: str, **network: Any) -> NetworkedHost:
     """Describe the host ``hNUMBER`` at ``10.0.0.NUMBER``, which runs the tracker."""
     address = f"10.0.0.{number}"
-    return Host(f"h{number}", address, HostNetwork((address,), bridges, tracks_containers=True, **network))
+    return NetworkedHost(f"h{number}", address, HostNetwork((address,), bridges, tracks_containers=True, **network))
 
 
 def container(id: str, host: str, *addresses: str, **meta: str) -> Instance:

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from discovery.base.reserved_keys import service_addresses
-from discovery.base.traffic.hosts import Host, HostNetwork
+from discovery.base.traffic.hosts import HostNetwork, NetworkedHost
 from discovery.cluster.feed import catalog_keys
 from discovery.dns.forward import handler
 from discovery.dns.server.admission import Admission, AdmittingServer
@@ -38,9 +38,9 @@ class Server:
         settings = DnsSettings(forward=("192.0.2.53", "corp=192.0.2.54"), subnets_host="n1")
         registry = Registry().put(instance("web", "a", "10.1.0.1"), instance("cart", "a", "10.1.0.2", namespace="shop"))
         self.zone = registry.zone(settings)
-        self.zone.hosts.set_own(Host("n1", "10.0.0.1", NETWORK))
+        self.zone.hosts.set_own(NetworkedHost("n1", "10.0.0.1", NETWORK))
         self.zone.hosts.put("n1", self.zone.hosts.own)
-        self.zone.hosts.put("n2", Host("n2", MEMBER, NETWORK))
+        self.zone.hosts.put("n2", NetworkedHost("n2", MEMBER, NETWORK))
         self.responder = NetworkResponder(settings, "")
         self.responder.install(self.zone)
         self.admission = Admission(self.responder, ClientList(clients), lambda: None, lambda: self.now_s)

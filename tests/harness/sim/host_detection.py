@@ -6,7 +6,7 @@ import random
 from collections.abc import Callable
 from functools import partial
 
-from discovery.host.liveness.host_detector import REPORT_S, TICK_S, HostDetector, Report
+from discovery.host.liveness.host_detector import REPORT_S, TICK_S, HostDetector, NodeObservations
 from discovery.host.liveness.host_probes import Endpoint, Response
 from discovery.host.liveness.kernel import OVERDUE_S, PROBE_S
 
@@ -43,7 +43,7 @@ class Site:
         self.registered = {name: [address] for name, address in self.sources.items()}
         self._acknowledged_s = dict.fromkeys(self.follows, 0.0)
         self._responses: dict[str, list[Response]] = {node: [] for node in self.nodes}
-        self._reported = dict.fromkeys(self.nodes, (Report(), 0.0))
+        self._reported = dict.fromkeys(self.nodes, (NodeObservations(), 0.0))
         self._events: list[tuple[float, int, Callable[[], object]]] = []
         self._numbers = itertools.count()
         for node in self.nodes:
@@ -85,7 +85,7 @@ class Site:
         edges = [edge for edge, followed in self.follows.items() if followed == node and edge not in self.stopped]
         feeds = frozenset(self.sources[edge] for edge in edges)
         acknowledged = {self.sources[edge] for edge in edges if now - self._acknowledged_s[edge] < OVERDUE_S}
-        own = Report(feeds, feeds - acknowledged, renewed=frozenset(self.renewing & self.marked))
+        own = NodeObservations(feeds, feeds - acknowledged, renewed=frozenset(self.renewing & self.marked))
         report = detector.observe(own, self._responses[node], self.marked, now)
         self._responses[node].clear()
         for endpoint in detector.due(now):

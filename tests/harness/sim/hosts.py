@@ -31,7 +31,7 @@ from discovery.base.system.tasks import BackgroundTasks
 from discovery.cluster.catalog.active_checks import StoredChecks
 from discovery.cluster.catalog.check_reaper import CheckReaper
 from discovery.cluster.catalog.checks.allowlist import Allowlist, Privileges
-from discovery.cluster.catalog.checks.results import ProbeResult, Report
+from discovery.cluster.catalog.checks.results import ProbeResult, ResultBatch
 from discovery.cluster.feed import edge_frames
 from discovery.cluster.feed.server import FeedHub
 from discovery.cluster.raft.protocol.status import MemberStatus
@@ -47,7 +47,7 @@ from discovery.daemon.node.agent import NodeAgent
 from discovery.daemon.node.local_services import NodeTransport
 from discovery.dns.lookup.resolver import Resolver
 from discovery.dns.zone.settings import DnsSettings
-from discovery.host.agent.host import Host
+from discovery.host.agent.host import RecordKeeper
 from discovery.host.agent.loop import AgentLoop
 from discovery.host.agent.reconciler import Reconciler
 from discovery.host.agent.record_file import RecordFile
@@ -108,7 +108,7 @@ class Machine:
 
     loop: SimLoop
     state: Registry | Replica
-    host: Host
+    host: RecordKeeper
 
     def __init__(self, name: str, sockets: Sockets) -> None:
         self.name, self.sockets, self.world = name, sockets, sockets.network.world
@@ -135,7 +135,7 @@ class Machine:
         self.sockets.attach(self.name, loop)
         clock = weakref.proxy(loop)  # the budget lives as long as its loop, so it must not keep the loop alive
         read_budget.current().now = lambda: clock.time()
-        self.host = Host(SimRecordFile(self), state, state.hub.override, own_token, loop.time)
+        self.host = RecordKeeper(SimRecordFile(self), state, state.hub.override, own_token, loop.time)
         return self.host.identify(agent)
 
     def create_local_token(self, anonymous: str) -> Token | None:
@@ -335,7 +335,7 @@ class SimEdge:
         agent = machine.begin(loop, replica, description, self._token)
         registration = AgentLoop(lambda: agent, cluster)
 
-        async def post(report: Report) -> None:
+        async def post(report: ResultBatch) -> None:
             if not registration.registered:
                 raise NotApplied("this edge is not registered as an agent")
             await cluster.post(f"/api/v1/agents/{self.name}/checks", msgspec.json.encode(report))

@@ -11,7 +11,7 @@ from discovery.base.reserved_keys import catalog_names, core_keys
 from discovery.base.reserved_keys.agents import Caller, liveness_key
 from discovery.cluster.catalog.active_checks import StoredChecks
 from discovery.cluster.catalog.checks.allowlist import Allowlist
-from discovery.cluster.catalog.checks.results import ConsulResult, ProbeResult, Report
+from discovery.cluster.catalog.checks.results import ConsulResult, ProbeResult, ResultBatch
 from discovery.host.checks.evaluator import Evaluator
 from discovery.host.checks.scheduler import Scheduler
 from harness.api.cluster_wide_ids import store_service
@@ -49,7 +49,7 @@ def result(registry, id, status, output="probed", **more):
 
 
 async def post(client, agent="e1", **parts):
-    return await client.request("POST", f"/api/v1/agents/{agent}/checks", msgspec.json.encode(Report(**parts)))
+    return await client.request("POST", f"/api/v1/agents/{agent}/checks", msgspec.json.encode(ResultBatch(**parts)))
 
 
 def ready(registry):

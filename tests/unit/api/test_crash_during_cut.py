@@ -40,7 +40,7 @@ async def running(registry, folder, boot):
     """Yield an agent and its tracker."""
     agent = Agent(registry, folder, boot)
     agent.info = replace(agent.info, network=NETWORK)
-    AgentDirectory.of(registry).set_own(hosts.Host("n1", "10.0.0.1", NETWORK))
+    AgentDirectory.of(registry).set_own(hosts.NetworkedHost("n1", "10.0.0.1", NETWORK))
     with contextlib.closing(TrackerTasks()) as tasks:
         async with (
             serving(registry, agent=agent.info, host=agent.host) as agent.client,

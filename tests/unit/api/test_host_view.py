@@ -57,7 +57,7 @@ CONTAINER = {"address": "172.17.0.2", "port": 80, "ttl": 30, "meta": {"container
 async def agent(registry: Any, agent_scope: None, tmp_path: Path, monkeypatch: Any) -> AsyncIterator[Agent]:
     monkeypatch.setattr(client_requests, "DELIVERY_WAIT_S", 0)
     agent = Agent(registry, tmp_path)
-    AgentDirectory.of(registry).set_own(hosts.Host("n1", OWN, hosts.HostNetwork(bridges=("172.17.0.0/16",))))
+    AgentDirectory.of(registry).set_own(hosts.NetworkedHost("n1", OWN, hosts.HostNetwork(bridges=("172.17.0.0/16",))))
     allowed = Allowlist(["10.0.0.0/8", "127.0.0.1/32"])
     async with serving(registry, agent=agent.info, allowed=allowed, host=agent.host) as agent.client:
         await agent.register()

@@ -21,7 +21,7 @@ from discovery.cluster.catalog.writer import CatalogWriter
 from discovery.daemon.node.local_services import NodeTransport
 from discovery.host.agent import client_requests
 from discovery.host.agent.entries import Name
-from discovery.host.agent.host import Host
+from discovery.host.agent.host import RecordKeeper
 from discovery.host.agent.record_file import FILE, RecordFile
 from harness.api.agent import Agent
 from harness.api.server import serving
@@ -148,7 +148,7 @@ async def test_edge_saves_a_drain_as_soon_as_it_sees_it(agent: Agent, tmp_path: 
     monkeypatch.setattr("discovery.host.agent.saver.SAVE_INTERVAL_S", 3600)
     await register_lease(agent)
     (folder := tmp_path / "edge").mkdir()
-    edge = Host(RecordFile(folder, "n1", "boot"), agent.registry, lambda _: None, lambda: "", lambda: agent.now)
+    edge = RecordKeeper(RecordFile(folder, "n1", "boot"), agent.registry, lambda _: None, lambda: "", lambda: agent.now)
     await agent_membership.register(agent.registry, edge.identify(agent.info), "n1")
     edge.regain_contact(agent.now)
     saver = asyncio.create_task(edge.saver.run(edge.request_vouchers))

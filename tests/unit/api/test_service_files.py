@@ -15,7 +15,7 @@ from discovery.cluster.catalog.fields import ConsulError
 from discovery.daemon.node.local_services import NodeTransport
 from discovery.host.agent import transport
 from discovery.host.agent.files import plan, source
-from discovery.host.agent.host import Host
+from discovery.host.agent.host import RecordKeeper
 from discovery.host.agent.reconciler import Reconciler
 from discovery.host.agent.record_file import RecordFile
 from discovery.host.checks.scripts import Scripts
@@ -44,7 +44,7 @@ class Agent:
         self.hidden = {service for (_, service, _), record in overrides.items() if record is None}
 
     async def start(self):
-        host = Host(RecordFile(self.data, "n1", "boot"), self.registry, self._override, clock=lambda: self.now)
+        host = RecordKeeper(RecordFile(self.data, "n1", "boot"), self.registry, self._override, clock=lambda: self.now)
         info = host.identify(AgentInfo("n1", "10.0.0.1"))
         await agent_membership.register(self.registry, info, "n1")
         files = source.Source(Config(data_dir=str(self.data), services_dir=str(self.files)), lambda: self.now)

@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from discovery.api.request import editions
-from discovery.base.traffic.hosts import Host, HostNetwork
+from discovery.base.traffic.hosts import HostNetwork, NetworkedHost
 from discovery.cli.root import group
 from discovery.cli.services import watch as watch_command
 from discovery.client import AsyncClient
@@ -30,7 +30,7 @@ both_apis = pytest.mark.parametrize(
 @pytest.fixture
 async def local(registry):
     """A client on the agent's host. The cluster has the instance ``a``."""
-    AgentDirectory.of(registry).set_own(Host("n1", "10.0.0.1", HostNetwork()))
+    AgentDirectory.of(registry).set_own(NetworkedHost("n1", "10.0.0.1", HostNetwork()))
     async with serving(registry) as client:
         for port in range(70, 81):
             await client.request("PUT", f"{INSTANCES}/a", {"address": "10.0.0.1", "port": port})

@@ -5,7 +5,7 @@ import random
 
 import pytest
 
-from discovery.base.traffic.hosts import Host, HostNetwork
+from discovery.base.traffic.hosts import HostNetwork, NetworkedHost
 from discovery.cluster.registry.agent_directory import AgentDirectory
 from discovery.host.agent import entries
 from discovery.host.agent.entries import Name
@@ -20,7 +20,7 @@ IDS = [f"s{number}" for number in range(12)]
 @pytest.fixture
 async def client(registry):
     """A client on the agent's host."""
-    AgentDirectory.of(registry).set_own(Host("n1", "10.0.0.1", HostNetwork()))
+    AgentDirectory.of(registry).set_own(NetworkedHost("n1", "10.0.0.1", HostNetwork()))
     async with serving(registry) as client:
         yield client
 

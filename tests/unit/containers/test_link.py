@@ -10,7 +10,7 @@ import pytest
 
 from discovery.containers.link import Link
 from discovery.containers.model.messages import RECORDS, Status
-from discovery.containers.model.overlay_files import BalancedService, Report, Services
+from discovery.containers.model.overlay_files import BalancedService, InstalledNetwork, Services
 from harness.scale import scaled
 from harness.waiting import until
 
@@ -59,12 +59,12 @@ async def test_other_side_gets_only_sent_states_in_order_and_the_last_one_despit
 
 async def test_side_that_does_not_read_costs_no_memory_and_then_gets_the_latest():
     sender = Link()
-    receiver, received = listening(Report)
+    receiver, received = listening(InstalledNetwork)
     size, count = 200_000, 100
     async with connected(sender, receiver) as (sending, receiving):
         receiving.pause_reading()
         for version in range(count):
-            sender.send(Report("x" * size, services_version=version))
+            sender.send(InstalledNetwork("x" * size, services_version=version))
             await asyncio.sleep(0)
         assert sending.get_write_buffer_size() < 2 * size
 
@@ -78,14 +78,14 @@ async def test_late_handler_gets_the_latest_record_and_a_withdrawn_one_is_not_se
     sender, late = Link(), []
     receiver, received = listening(Status)
     sender.send(Services(1))
-    sender.send(Report("withdrawn"))
-    sender.withdraw(Report)
+    sender.send(InstalledNetwork("withdrawn"))
+    sender.withdraw(InstalledNetwork)
     sender.send(Status())
 
     async with connected(sender, receiver):
         await until(lambda: received)
 
-    for kind in (Services, Report):
+    for kind in (Services, InstalledNetwork):
         receiver.on(kind, late.append)
     assert late == [Services(1)]
 

@@ -9,7 +9,7 @@ from html import escape
 from typing import Final
 
 from discovery.cli.drill.report.evaluation import Measure
-from discovery.cli.drill.report.model import FAILED, INCONCLUSIVE, PASSED, Report, Result
+from discovery.cli.drill.report.model import FAILED, INCONCLUSIVE, PASSED, DrillReport, Result
 from discovery.cli.drill.report.plot import to_svg
 from discovery.cli.drill.report.text import (
     blind_spots,
@@ -108,7 +108,7 @@ dt { color: var(--ink); font-weight: 600; margin-top: 8px; } dd { margin: 0; }
 """
 
 
-def to_html(report: Report) -> str:
+def to_html(report: DrillReport) -> str:
     """Return the report as an HTML document."""
     body = "\n".join([*_header(report), *_overview(report), *(part for r in report.results for part in _section(r))])
     return (
@@ -121,7 +121,7 @@ def to_html(report: Report) -> str:
     )
 
 
-def _header(report: Report) -> Iterator[str]:
+def _header(report: DrillReport) -> Iterator[str]:
     total = len(report.executed)
     passed = sum(result.verdict == PASSED for result in report.executed)
     yield '<p class="kicker">Failure drill</p>'
@@ -177,7 +177,7 @@ def _duration(seconds: float) -> str:
     return f"{seconds:.0f} seconds" if seconds < 120 else f"{seconds / 60:.0f} minutes"
 
 
-def _tile(report: Report, key: str, label: str, is_count: bool) -> Iterator[str]:
+def _tile(report: DrillReport, key: str, label: str, is_count: bool) -> Iterator[str]:
     worst = report.worst(key)
     if worst is None:
         return
@@ -188,7 +188,7 @@ def _tile(report: Report, key: str, label: str, is_count: bool) -> Iterator[str]
     yield f"<small>{escape(allowed)}</small></div>"
 
 
-def _overview(report: Report) -> Iterator[str]:
+def _overview(report: DrillReport) -> Iterator[str]:
     yield '<div class="wide"><table><thead><tr><th>scenario</th><th>result</th>'
     yield "<th>write pause</th><th>DNS pause</th><th>eviction delay</th><th>violations</th></tr></thead><tbody>"
     for result in report.results:
@@ -259,7 +259,7 @@ def _table(result: Result) -> Iterator[str]:
     yield "</tbody></table></div>"
 
 
-def _footer(report: Report) -> str:
+def _footer(report: DrillReport) -> str:
     return (
         "<footer><h2>How to read this report</h2><dl>"
         "<dt>acknowledged write</dt><dd>A change that the cluster confirmed as stored. After each scenario, the drill "

@@ -107,7 +107,7 @@ class Result:
 
 
 @dataclass(frozen=True)
-class Report:
+class DrillReport:
     """The report of a drill.
 
     Args:
@@ -176,7 +176,7 @@ def _severity(measure: Measure) -> tuple[bool, bool, float]:
     return is_failure, not measure.ok, float("inf") if measure.value is None else measure.value
 
 
-def to_json(report: Report) -> str:
+def to_json(report: DrillReport) -> str:
     """Return the report as JSON, including the computed verdicts."""
     document = asdict(report, dict_factory=lambda fields: {_JSON_KEYS.get(name, name): value for name, value in fields})
     document["verdict"] = report.verdict

@@ -6,7 +6,7 @@ from itertools import groupby
 from discovery.base.text import printable
 from discovery.cli.drill.report.evaluation import QUORUM_LOSS, WITH_QUORUM, Measure
 from discovery.cli.drill.report.impact import AtRisk, Impact, Resource
-from discovery.cli.drill.report.model import INCONCLUSIVE, PASSED, SKIPPED, Report, Result
+from discovery.cli.drill.report.model import INCONCLUSIVE, PASSED, SKIPPED, DrillReport, Result
 
 LINES_MAX = 40  # of one list in the terminal; the JSON and HTML reports are complete
 NAMES_PER_LINE_MAX = 10
@@ -20,13 +20,13 @@ FIGURES = {
 }
 
 
-def summary(report: Report) -> str:
+def summary(report: DrillReport) -> str:
     """Return one line per scenario with its main figures, every failure in full, and the overall verdict."""
     notes = map(printable, blind_spots(report.at_risk, report.unqueried_edges))
     return "\n".join([*_lines(report), "", *notes, verdict(report)])
 
 
-def verdict(report: Report) -> str:
+def verdict(report: DrillReport) -> str:
     """Return the overall verdict as one sentence."""
     total = len(report.executed)
     passed = sum(result.verdict == PASSED for result in report.executed)
@@ -46,7 +46,7 @@ def verdict(report: Report) -> str:
     )
 
 
-def outcome(report: Report) -> str:
+def outcome(report: DrillReport) -> str:
     """Return the verdict of a drill in words. It is a plain "passed" only if no real service was affected."""
     if report.interrupted:
         return "interrupted"
@@ -60,7 +60,7 @@ def result_outcome(result: Result) -> str:
     return "passed with impact" if result.verdict == PASSED and result.impact else result.verdict
 
 
-def impact_totals(report: Report) -> str:
+def impact_totals(report: DrillReport) -> str:
     """Name the services that were unreachable, and count the affected instances and sessions. The caller escapes it."""
     impacts = [result.impact for result in report.results]
     left = {absence.instance for impact in impacts for absence in impact.left_dns}
@@ -136,7 +136,7 @@ def _label(result: Result) -> str:
     return SKIPPED if result.skipped else result_outcome(result).upper().ljust(len(SKIPPED))
 
 
-def _lines(report: Report) -> Iterator[str]:
+def _lines(report: DrillReport) -> Iterator[str]:
     width = max((len(result.name) for result in report.results), default=0)
     label_width = max((len(_label(result)) for result in report.results), default=0)
     for result in report.results:

@@ -19,7 +19,7 @@ from discovery.base.text import printable
 from discovery.cli.setup.chart import members
 from discovery.cli.setup.chart.apis import Field, own_node, registry, updating
 from discovery.cli.setup.chart.credentials import LAYOUT, operator_token, prepare_volume, publish, record_bootstrap
-from discovery.cli.setup.configuration import LOOPBACK, Host
+from discovery.cli.setup.configuration import LOOPBACK, HostIdentity
 from discovery.client.http import Client, Unreachable, path
 
 
@@ -72,7 +72,7 @@ def main(settings_path: str, id: str, *names: str) -> None:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit())  # PID 1 has no default action
     while not LAYOUT.cert.exists():
         with updating(str(LAYOUT.tls_dir), []):
-            host = Host(id, LOOPBACK, http_port=0, dns_port=0, raft_port=0, dns_names=names)
+            host = HostIdentity(id, LOOPBACK, http_port=0, dns_port=0, raft_port=0, dns_names=names)
             prepare_volume(_read_settings(settings_path), host)
         time.sleep(1)
 

@@ -11,7 +11,7 @@ from discovery.base.syntax.inputs import duration_s
 from discovery.cli.setup import saved_ca, steps
 from discovery.cli.setup.chart import restore
 from discovery.cli.setup.chart.apis import Field, kubernetes, registry, updating
-from discovery.cli.setup.configuration import Host
+from discovery.cli.setup.configuration import HostIdentity
 from discovery.cli.setup.layout import PRIVATE, SYSTEM_DATA_DIR, Layout, NewFiles, write
 from discovery.client.http import Client, path
 from discovery.daemon.node import bootstrap
@@ -20,7 +20,7 @@ LAYOUT: Final = Layout(Path(), SYSTEM_DATA_DIR)
 _BOOTSTRAPPED_FIELD: Final = "bootstrapped"  # in the CA's Secret, which `helm uninstall` keeps
 
 
-def prepare_volume(settings: dict[str, Any], host: Host) -> None:
+def prepare_volume(settings: dict[str, Any], host: HostIdentity) -> None:
     """Issue this pod's certificates with the CA in a Secret. The first pod puts the CA there.
 
     If the release has had a cluster, the node may join it or restore it, but not start an empty one.

@@ -85,7 +85,7 @@ class ConsulResult(msgspec.Struct, frozen=True):
     overdue: bool = False
 
 
-class Report(msgspec.Struct, frozen=True, omit_defaults=True):
+class ResultBatch(msgspec.Struct, frozen=True, omit_defaults=True):
     """A batch of one agent's results, and the leases to renew. It is the body of ``POST agents/NAME/checks``."""
 
     verdicts: tuple[Verdict, ...] = ()

@@ -29,7 +29,7 @@ from discovery.cluster.registry.served import ServedRegistry
 from discovery.containers.link import Link
 from discovery.containers.model import overlay_files
 from discovery.containers.model.messages import Peers
-from discovery.containers.model.overlay_files import Report, Services, is_recent
+from discovery.containers.model.overlay_files import InstalledNetwork, Services, is_recent
 from discovery.containers.network.daemon.address_plan import AddressPlan
 from discovery.host.agent.view import HostView
 
@@ -84,7 +84,7 @@ class AddressInstaller:
         self._saved = SavedCopy(StateFile(directory / overlay_files.SERVICES, Services()), "the service addresses")
         self._services = replace(self._saved.value, is_saved_copy=True)
         # The rules outlast a restart, so what was last reported about them holds until the process connects.
-        self._report = StateFile(directory / overlay_files.REPORT, Report()).value
+        self._report = StateFile(directory / overlay_files.REPORT, InstalledNetwork()).value
         self._has_new_peers = self._has_new_roles = True
         self._plan = AddressPlan(self._services, self._range, Position(config.id, config.agent.locality))
         self._is_planning = False  # not before the store is current: it may be older than the file
@@ -101,7 +101,7 @@ class AddressInstaller:
         self.group_addresses = self._report.group_addresses if self._range else ()
         registry.waiting.catalog_listeners.append(self)
         self._view.listeners.append(self._on_new_edition)
-        link.on(Report, self._on_report)
+        link.on(InstalledNetwork, self._on_report)
 
     def conditions(self) -> Iterator[Condition]:
         """Yield why this host's callers do not get the service addresses."""
@@ -141,7 +141,7 @@ class AddressInstaller:
             self._plan.applied(differences, time.time())
             self._woken.set()
 
-    def _on_report(self, report: Report) -> None:
+    def _on_report(self, report: InstalledNetwork) -> None:
         has_progressed = report.services_version not in (self._report.services_version, 0)
         if has_progressed and self._trouble is NOT_INSTALLED:  # it lags only because the changes keep coming
             self._trouble_since_s = math.inf

@@ -35,7 +35,7 @@ from discovery.containers.model.container import Container, Inspected
 from discovery.containers.model.desired import Options
 from discovery.containers.model.host_roles import HostRoles
 from discovery.containers.model.messages import Peers
-from discovery.containers.model.overlay_files import ClusterAddress, Report, Services
+from discovery.containers.model.overlay_files import ClusterAddress, InstalledNetwork, Services
 from discovery.containers.network.kernel import changes, control
 from discovery.containers.network.kernel.probes import Probes
 from discovery.containers.network.kernel.rules import ALLOWED_MARK
@@ -98,7 +98,7 @@ class Overlay:
             daemon.client, directory, settings.agent, settings.overlay, self._on_host_change
         )
         # Without its copy, the next process only waits longer for its first round.
-        self._report = SavedCopy(StateFile(directory / overlay_files.REPORT, Report()), "its report")
+        self._report = SavedCopy(StateFile(directory / overlay_files.REPORT, InstalledNetwork()), "its report")
         self._roles = ProjectRoles(daemon.client, self._saved_roles(directory), self._on_roles)
         self._fences = fences.Fences(directory, boot_id())
         self.sink = ClusterAddresses(sink, self._report.value.containers, self._role_of, self._describe)
@@ -235,7 +235,7 @@ class Overlay:
     def _is_undecided(self, labels: Mapping[str, str]) -> bool:
         return self.roles().of(labels) in ("apart", "waiting") and self._roles.is_asking(labels)
 
-    async def _reconcile(self) -> Report:
+    async def _reconcile(self) -> InstalledNetwork:
         needs_repair = await self._poll()
         if needs_repair or self._must_observe:
             self._must_observe = False
@@ -252,10 +252,12 @@ class Overlay:
         if state.tunnel is not None:
             await asyncio.to_thread(control.remove)
         if membership.own is None and not self._membership.conditions():
-            return Report()  # the first block is on its way, so the registrations wait for their cluster addresses
+            return (
+                InstalledNetwork()
+            )  # the first block is on its way, so the registrations wait for their cluster addresses
         self._probes.peers = ()
         self._stand_in.offer([])
-        return self._without_new_rules(Report(), raised)
+        return self._without_new_rules(InstalledNetwork(), raised)
 
     async def _poll(self) -> bool:
         """Note dropped calls, and return whether the rules need a repair that no event has asked for."""
@@ -275,7 +277,7 @@ class Overlay:
             for engine in self._engines:
                 engine.inventory.refresh_networks()
 
-    async def _install(self, tunnel: Tunnel, state: HostState, raised: list[Condition]) -> Report:
+    async def _install(self, tunnel: Tunnel, state: HostState, raised: list[Condition]) -> InstalledNetwork:
         """Give the containers their cluster addresses, put those into the kernel, and return the report."""
         bridges = state.container_bridges(tunnel.own.address)
         census = installation.census(self._containers(), self.roles(), bridges, self._options, self._cache)
@@ -295,7 +297,7 @@ class Overlay:
         self._probes.doubt({*facts.wanted.suspect_hosts, *facts.wanted.failed_s})
 
         installed = Services() if self._kernel.service_error else facts.wanted
-        return Report(
+        return InstalledNetwork(
             block=tunnel.own.block,
             containers=planned.entries,
             conditions=conditions.bounded([*raised, *self._conditions()]),
@@ -378,11 +380,11 @@ class Overlay:
         what = "cannot change the overlay's rules, so new containers and changes of access must wait"
         if is_closed:
             self._probes.peers = ()
-            last, what = Report(), "cannot set up the overlay"
+            last, what = InstalledNetwork(), "cannot set up the overlay"
         failed = control.missing_program() or Condition("overlay", f"{what}: {error}", KERNEL_REMEDY)
         self._publish(self._without_new_rules(last, [failed]))
 
-    def _without_new_rules(self, last: Report, raised: Sequence[Condition]) -> Report:
+    def _without_new_rules(self, last: InstalledNetwork, raised: Sequence[Condition]) -> InstalledNetwork:
         entries = {}
         for id, inspected in self._containers().items():
             unmapped = ClusterAddress(inspected.container.started_at, unmapped="no_rules")
@@ -391,7 +393,7 @@ class Overlay:
             entries[id] = replace(entry, role=self.roles().of(inspected.container.labels))
         return replace(last, containers=entries, conditions=conditions.bounded(raised))
 
-    def _publish(self, report: Report) -> None:
+    def _publish(self, report: InstalledNetwork) -> None:
         before = self._report.value
         self._report.set(report)
         for id, entry in report.containers.items():

@@ -26,7 +26,7 @@ from discovery.integrations.syncs.commands.common import (
 from discovery.integrations.syncs.engine.model import SourceUnavailable, excerpt
 lazy from discovery.integrations.syncs.consul.adapter import ConsulAdapter
 lazy from discovery.integrations.syncs.consul.client import ConsulClient, token_source
-lazy from discovery.integrations.syncs.consul.convert import Selection
+lazy from discovery.integrations.syncs.consul.convert import CopiedServices
 lazy from discovery.integrations.syncs.consul.handover import AgentApi, Handover, HandoverError
 lazy from discovery.integrations.syncs.consul.kv import KeyMirror
 lazy from discovery.integrations.syncs.consul.writer import CatalogCleaner, CatalogWriter
@@ -133,7 +133,7 @@ def consul(
         return
     inbound = direction != "to-consul"
     outbound = direction != "from-consul"
-    selection = Selection(names, exclude, tags)
+    selection = CopiedServices(names, exclude, tags)
     tasks: list[Task] = []
     if outbound:
         tasks.append(CatalogWriter(client, common.remote(), selection))

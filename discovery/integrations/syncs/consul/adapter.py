@@ -19,7 +19,7 @@ from discovery.base.reserved_keys import catalog_names
 from discovery.integrations.syncs.consul import convert, objects
 from discovery.integrations.syncs.consul.catalog import CatalogCopy, Version
 from discovery.integrations.syncs.consul.client import PROBE_TIMEOUT_S, QUERY_GAP_S, ConsulClient, Params, Response
-from discovery.integrations.syncs.consul.convert import Selection
+from discovery.integrations.syncs.consul.convert import CopiedServices
 from discovery.integrations.syncs.consul.objects import HealthEntry, Summary
 from discovery.integrations.syncs.engine.adapter import Record, Sink
 from discovery.integrations.syncs.engine.model import Coverage, Key, SourceIdentity, SourceUnavailable
@@ -37,7 +37,7 @@ class ConsulAdapter:
 
     has_health = True
 
-    def __init__(self, client: ConsulClient, selection: Selection) -> None:
+    def __init__(self, client: ConsulClient, selection: CopiedServices) -> None:
         self._client = client
         self._selection = selection
         self._copy = CatalogCopy(selection)
@@ -157,7 +157,7 @@ class ConsulAdapter:
             raise SourceUnavailable(f"the Consul token may not read {subject}; {_REMEDY}")
 
 
-def _filter(selection: Selection) -> Params:
+def _filter(selection: CopiedServices) -> Params:
     """Return the parameters that make Consul leave out most of the services that ``--service`` does not name."""
     if not (labels := sorted(set(map(convert.label, selection.names)))):
         return {}

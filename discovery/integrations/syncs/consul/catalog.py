@@ -8,7 +8,7 @@ service, but the summary then counts one less.
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from discovery.integrations.syncs.consul.convert import Selection
+from discovery.integrations.syncs.consul.convert import CopiedServices
 from discovery.integrations.syncs.consul.objects import HealthEntry, Summary
 
 
@@ -27,7 +27,7 @@ class CatalogCopy:
         missing: the instances that Consul no longer shows, by path. The reader clears them once it has checked why.
     """
 
-    def __init__(self, selection: Selection) -> None:
+    def __init__(self, selection: CopiedServices) -> None:
         self.entries: dict[str, HealthEntry] = {}
         self.missing: dict[str, HealthEntry] = {}
         self._selection: Final = selection

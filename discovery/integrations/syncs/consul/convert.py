@@ -13,7 +13,7 @@ from discovery.integrations.syncs.engine.model import Body
 label = functools.lru_cache(maxsize=65536)(catalog_names.label)
 
 
-class Selection:
+class CopiedServices:
     """The services that a sync copies, in either direction.
 
     Args:

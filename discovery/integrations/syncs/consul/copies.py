@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from discovery.base.reserved_keys import catalog_names
 from discovery.integrations.syncs.consul import convert
-from discovery.integrations.syncs.consul.convert import Selection
+from discovery.integrations.syncs.consul.convert import CopiedServices
 from discovery.integrations.syncs.consul.objects import (
     NODE_META_KEY,
     SYNC_META_KEY,
@@ -75,7 +75,7 @@ def check_id(service_id: str) -> str:
     return f"discovery:{service_id}"
 
 
-def desired(entries: Iterable[HealthEntry], selection: Selection, sync: str) -> dict[Place, Copy]:
+def desired(entries: Iterable[HealthEntry], selection: CopiedServices, sync: str) -> dict[Place, Copy]:
     """Return the copies of the registry's instances. An instance that came from any Consul gets none."""
     own = (e for e in entries if not e.service.mirror.startswith("consul/") and selection.includes(e.service))
     return {(copy.node.node, copy.service.id): copy for copy in (_copy(entry, sync) for entry in own)}

@@ -20,7 +20,7 @@ from discovery.integrations.syncs.cluster.follower import Follower
 from discovery.integrations.syncs.cluster.remote import Json, Remote, parsing, rejection
 from discovery.integrations.syncs.consul import copies, objects
 from discovery.integrations.syncs.consul.client import ConsulClient
-from discovery.integrations.syncs.consul.convert import Selection
+from discovery.integrations.syncs.consul.convert import CopiedServices
 from discovery.integrations.syncs.consul.copies import Catalog, Change, Copy, NodeChanges, Operation, Place
 from discovery.integrations.syncs.engine.model import Outage, SourceUnavailable
 from discovery.integrations.syncs.engine.tasks import TaskContext, start_loop
@@ -180,7 +180,7 @@ class CatalogWriter:
 
     name: Final = "the copy in Consul"
 
-    def __init__(self, client: ConsulClient, remote: Remote, selection: Selection) -> None:
+    def __init__(self, client: ConsulClient, remote: Remote, selection: CopiedServices) -> None:
         self._client = client
         self._remote = remote
         self._selection = selection

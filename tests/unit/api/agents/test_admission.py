@@ -12,7 +12,7 @@ from discovery.base import limits
 from discovery.base.reserved_keys import catalog_records
 from discovery.base.reserved_keys.agents import FILE_CLIENT, AgentInfo
 from discovery.cluster.catalog import agent_membership
-from discovery.cluster.catalog.checks.results import ConsulResult, Report
+from discovery.cluster.catalog.checks.results import ConsulResult, ResultBatch
 from discovery.cluster.registry import write_locks
 from discovery.host.agent import entries
 from discovery.host.agent.entries import Correction, Entry, Name
@@ -59,7 +59,9 @@ class Site:
         results = tuple(
             ConsulResult(catalog_records.key_of(check), check.modify, "passing", "") for check in checks[:count]
         )
-        return self.client.request("POST", f"/api/v1/agents/{name}/checks", msgspec.json.encode(Report(consul=results)))
+        return self.client.request(
+            "POST", f"/api/v1/agents/{name}/checks", msgspec.json.encode(ResultBatch(consul=results))
+        )
 
 
 def queued() -> int:

@@ -6,7 +6,7 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from discovery.base.credentials.rotation_plan import Report, Rotation, being_replaced, decide
+from discovery.base.credentials.rotation_plan import CredentialState, Rotation, being_replaced, decide
 from harness.scale import scaled
 
 
@@ -16,7 +16,7 @@ class Node:
         self.accepted, self.known = {current}, {current}
 
     def report(self):
-        return Report(self.name, self.current, self.rotation, ",".join(sorted(self.accepted)))
+        return CredentialState(self.name, self.current, self.rotation, ",".join(sorted(self.accepted)))
 
     def obey(self, step, nodes, new):
         if step.action == "finish":
@@ -87,5 +87,5 @@ def change_members(rng, nodes, removed, name):
 
 def test_rotation_names_the_hosts_that_lack_the_bundle():
     state = Rotation(1, "old", "new", frozenset({"a"}))
-    step = decide("old", "a", {"a": Report("a", "old", state, "both")}, {"w1": "both", "w2": "old"})
+    step = decide("old", "a", {"a": CredentialState("a", "old", state, "both")}, {"w1": "both", "w2": "old"})
     assert (step.nodes, [item.host for item in step.waiting]) == ((), ["w2"])

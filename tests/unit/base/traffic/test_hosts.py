@@ -5,7 +5,14 @@ from msgspec.structs import replace
 
 from discovery.base import limits
 from discovery.base.model import Check, Checks, InstanceRecord
-from discovery.base.traffic.hosts import Host, HostNetwork, Hosts, SubnetRoute, record_seen_from, with_addresses
+from discovery.base.traffic.hosts import (
+    HostNetwork,
+    Hosts,
+    NetworkedHost,
+    SubnetRoute,
+    record_seen_from,
+    with_addresses,
+)
 from harness.fakes.container_hosts import DOCKER, container, host
 
 
@@ -13,15 +20,15 @@ from harness.fakes.container_hosts import DOCKER, container, host
     "network", [HostNetwork(bridges=(DOCKER,)), HostNetwork(has_overlay=True), HostNetwork(tracks_containers=True)]
 )
 def test_callers_differ_only_while_a_host_has_containers(network):
-    hosts = Hosts([Host("h1", "10.0.0.1")])
+    hosts = Hosts([NetworkedHost("h1", "10.0.0.1")])
     assert hosts.viewpoint_of_caller("10.0.0.1") is None
-    hosts.put("h2", Host("h2", "10.0.0.2", network))
+    hosts.put("h2", NetworkedHost("h2", "10.0.0.2", network))
     assert hosts.viewpoint_of_caller("10.0.0.1").agents == ("h1",)
     hosts.put("h2", None)
     assert not hosts.have_containers
-    hosts.set_own(Host("h2", "10.0.0.2"))
+    hosts.set_own(NetworkedHost("h2", "10.0.0.2"))
     assert not hosts.have_containers
-    hosts.set_own(Host("h2", "10.0.0.2", network))
+    hosts.set_own(NetworkedHost("h2", "10.0.0.2", network))
     assert hosts.have_containers
 
 
@@ -46,7 +53,7 @@ def test_each_change_of_undelivered_instances_is_a_new_version():
 
 
 def test_caller_is_found_by_each_address_until_its_host_is_removed():
-    both = Host("h1", "10.0.0.1", HostNetwork(("fe80::1",)))
+    both = NetworkedHost("h1", "10.0.0.1", HostNetwork(("fe80::1",)))
     hosts = Hosts([both])
     assert hosts.of_caller("10.0.0.1") == both
     assert hosts.of_caller("fe80::1%eth0") == both
@@ -59,7 +66,7 @@ def test_caller_is_found_by_each_address_until_its_host_is_removed():
 
 def test_ranges_of_callers_have_no_bridge_of_another_host():
     hosts = Hosts([host(1, "172.18.0.0/16")])
-    hosts.set_own(Host("h2", "10.0.0.2", HostNetwork(("10.1.0.2",), (DOCKER,))))
+    hosts.set_own(NetworkedHost("h2", "10.0.0.2", HostNetwork(("10.1.0.2",), (DOCKER,))))
     assert set(hosts.caller_ranges()) == {"10.0.0.1", "10.0.0.2", "10.1.0.2", DOCKER}
 
 
@@ -73,7 +80,7 @@ def test_own_description_replaces_the_registered_one():
 
 
 def test_shared_address_belongs_to_the_host_that_advertises_it():
-    other = Host("h2", "10.0.0.2", HostNetwork(("10.0.0.1",), has_overlay=True))
+    other = NetworkedHost("h2", "10.0.0.2", HostNetwork(("10.0.0.1",), has_overlay=True))
     assert Hosts([host(1), other]).of_caller("10.0.0.1") == host(1)
 
 
@@ -86,13 +93,13 @@ def test_agent_that_reports_most_stands_for_its_machine():
     }
     hosts = Hosts()
     for name, network in networks.items():
-        hosts.put(name, Host(name, "10.0.0.1", network))
+        hosts.put(name, NetworkedHost(name, "10.0.0.1", network))
         assert hosts.of_caller("10.0.0.1").name == name
 
 
 def test_agents_with_the_same_interfaces_share_a_machine():
     first = host(1, DOCKER)
-    twin = Host("twin", "twin.example", first.network)
+    twin = NetworkedHost("twin", "twin.example", first.network)
     hosts = Hosts([first, twin])
 
     for viewpoint in map(hosts.viewpoint, [first, twin]):
@@ -119,8 +126,8 @@ def test_machine_with_too_many_agents_withholds_nothing():
     "change",
     [
         pytest.param(host(1), id="bridge is gone"),
-        pytest.param(Host("h3", "10.77.0.0"), id="host at the first address"),
-        pytest.param(Host("h3", "10.77.255.255"), id="host at the last address"),
+        pytest.param(NetworkedHost("h3", "10.77.0.0"), id="host at the first address"),
+        pytest.param(NetworkedHost("h3", "10.77.255.255"), id="host at the last address"),
         pytest.param(replace(host(1, "10.77.1.0/24"), name="h3"), id="ambiguous next hop"),
     ],
 )

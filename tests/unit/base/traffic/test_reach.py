@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from discovery.base.traffic import reach
-from discovery.base.traffic.hosts import Host, HostNetwork, Hosts, SubnetRoute, seen_from
+from discovery.base.traffic.hosts import HostNetwork, Hosts, NetworkedHost, SubnetRoute, seen_from
 from harness.fakes.container_hosts import DOCKER, container, host
 
 WEB = container("a", "h1", "172.17.0.2")
@@ -38,7 +38,7 @@ def test_loopback_address_is_withheld_from_other_hosts():
 @pytest.mark.parametrize(("own", "matters"), [("10.0.0.1", True), ("127.0.0.1", False)])
 def test_without_containers_only_a_loopback_instance_makes_the_callers_host_matter(own, matters):
     hosts = Hosts()
-    hosts.set_own(Host("h1", own))
+    hosts.set_own(NetworkedHost("h1", own))
     hosts.note_addresses(["10.0.0.5"])
     assert not hosts.have_viewpoints
     hosts.note_addresses(["::1"])
@@ -85,15 +85,15 @@ def test_registration_on_behalf_of_the_callers_host_is_kept():
 
 @pytest.mark.parametrize("address", ["127.0.0.1", "10.0.0.2", "172.17.0.9"])
 def test_agents_on_one_machine_withhold_nothing(address):
-    hosts = [Host("h1", address), host(2, DOCKER)]
+    hosts = [NetworkedHost("h1", address), host(2, DOCKER)]
     assert answer(WEB, hosts) == ["172.17.0.2"]
 
 
 @pytest.mark.parametrize("advertised", [("192.0.2.1", "192.0.2.2"), ("h1.example", "h2.example")])
 def test_machines_behind_nat_with_the_same_private_address_withhold_their_containers(advertised):
     network = HostNetwork(("10.0.2.15",), (DOCKER,))
-    h1 = Host("h1", advertised[0], network)
-    h2 = Host("h2", advertised[1], network)
+    h1 = NetworkedHost("h1", advertised[0], network)
+    h2 = NetworkedHost("h2", advertised[1], network)
     hosts = Hosts([h1, h2])
 
     assert seen_from(hosts.viewpoint(h2), WEB) is None
@@ -137,7 +137,8 @@ def test_summary_route_through_another_machine_is_not_used(next_hop):
 
 
 @pytest.mark.parametrize(
-    "other", [Host("h3", "10.77.20.3"), host(3, "10.77.17.0/24"), host(3, "10.77.18.0/24"), host(3, "10.77.0.0/16")]
+    "other",
+    [NetworkedHost("h3", "10.77.20.3"), host(3, "10.77.17.0/24"), host(3, "10.77.18.0/24"), host(3, "10.77.0.0/16")],
 )
 def test_summary_route_that_covers_another_host_or_its_bridge_is_not_used(other):
     assert answer_with_summary_route("10.0.0.1", other) == ["10.210.1.2"]
@@ -164,7 +165,7 @@ def test_own_host_is_known_without_a_registration(source):
 
 def test_address_that_several_hosts_have_identifies_none():
     network = HostNetwork(addresses=("169.254.1.1",))
-    hosts = Hosts([Host("h1", "10.0.0.1", network), Host("h2", "10.0.0.2", network)])
+    hosts = Hosts([NetworkedHost("h1", "10.0.0.1", network), NetworkedHost("h2", "10.0.0.2", network)])
     assert hosts.of_caller("169.254.1.1") is None
 
 

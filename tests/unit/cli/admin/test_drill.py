@@ -83,6 +83,6 @@ def test_sighup_is_ignored_under_nohup(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_confirmation_without_a_terminal_suggests_yes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sys.stdin", io.StringIO())
-    selection = runner.Selection(TargetCluster(cast(Any, None), []), None, [SCENARIOS["read-storm"]], [])
+    selection = runner.ChosenScenarios(TargetCluster(cast(Any, None), []), None, [SCENARIOS["read-storm"]], [])
     with pytest.raises(click.UsageError, match="stdin is not a terminal; pass --yes"):
         drill._confirm(selection, yes=False)

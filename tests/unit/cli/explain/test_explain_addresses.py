@@ -14,7 +14,7 @@ from discovery.base.model import Instance as Spec
 from discovery.base.model import InstanceRecord, Port
 from discovery.base.reserved_keys import service_addresses
 from discovery.base.traffic import balancing
-from discovery.base.traffic.hosts import Host, HostNetwork, SubnetRoute
+from discovery.base.traffic.hosts import HostNetwork, NetworkedHost, SubnetRoute
 from discovery.cli.explain import collect, service_address, target
 from discovery.cli.explain.obstacles import Fleet
 from discovery.client.http import Client
@@ -30,7 +30,7 @@ MAPPED = container("a", "h1", "172.17.0.2", cluster_address="10.210.1.2", cluste
 WORKING = {
     "one host": (TWO[:1], PLAIN),
     "one host on loopback": (TWO[:1], container("a", "h1", "127.0.0.1")),
-    "a dedicated node": ([Host("h3", "10.0.0.3", HostNetwork(("10.0.0.3",))), TWO[0]], PLAIN),
+    "a dedicated node": ([NetworkedHost("h3", "10.0.0.3", HostNetwork(("10.0.0.3",))), TWO[0]], PLAIN),
     "routed": ([host(1, "172.17.1.0/24"), host(2, "172.17.2.0/24")], container("a", "h1", "172.17.1.2")),
     "routed with one default": ([host(1, DOCKER), host(2, "172.18.0.0/16")], PLAIN),
     "macvlan or uplink": (TWO, container("a", "h1", "172.20.0.5")),
@@ -148,7 +148,7 @@ async def test_loopback_address_is_a_warning_unless_the_cluster_is_on_loopback(s
     await site.client.remote("10.0.0.9").register("a", address="127.0.1.1")
     assert codes(await site.explain("web")) == []
 
-    await site.add([Host("h3", "10.0.0.3", HostNetwork(("10.0.0.3",)))])
+    await site.add([NetworkedHost("h3", "10.0.0.3", HostNetwork(("10.0.0.3",)))])
     assert codes(await site.explain("web")) == ["loopback"]
 
 

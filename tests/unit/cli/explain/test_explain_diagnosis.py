@@ -13,7 +13,7 @@ from discovery.base.system import netlink
 from discovery.base.traffic import marks
 from discovery.cli.explain import collect, instances, target
 from discovery.cli.explain.diagnosis import diagnose
-from discovery.cli.explain.facts import Facts, Gap, Host, Lookup
+from discovery.cli.explain.facts import Facts, Gap, HostResolver, Lookup
 from discovery.cli.explain.instances import why
 from discovery.cli.services import explain_text
 
@@ -204,18 +204,18 @@ OURS, OTHER = Lookup(WEB, ("10.0.0.7",)), Lookup(WEB, ("192.0.2.9",))
 @pytest.mark.parametrize(
     ("resolver", "port", "expected"),
     [
-        (Host(("10.0.0.1",), name=OURS, control=FOUND), 53, ["resolver_ok"]),
-        (Host(("10.0.0.1",), name=FAILED, control=FAILED), 8600, ["resolver_port"]),
-        (Host(("10.0.0.1",), name=FAILED, control=FAILED), 53, ["resolver_failing"]),
-        (Host(("127.0.0.53",), name=FAILED, control=FAILED), 8600, ["resolver_systemd"]),
-        (Host(("127.0.0.11",), name=FAILED, control=FAILED), 53, ["resolver_docker"]),
-        (Host(("192.0.2.1",), name=FAILED, control=FAILED), 53, ["resolver_elsewhere"]),
-        (Host(("192.0.2.1",), name=OTHER, control=OTHER), 53, ["resolver_elsewhere", "resolver_differs"]),
-        (Host(("10.0.0.1",), name=OTHER, control=FOUND), 53, ["resolver_differs"]),
-        (Host(name=OURS, control=FOUND, short=FAILED), 53, ["search_domain", "resolver_ok"]),
-        (Host((), SEARCH, 1, OURS, OTHER, FOUND), 53, ["ndots", "resolver_ok"]),
-        (Host((), SEARCH, 4, OURS, OTHER, FOUND), 53, ["search_order", "resolver_ok"]),
-        (Host((), SEARCH, 1, OURS, OURS, FOUND), 53, ["resolver_ok"]),
+        (HostResolver(("10.0.0.1",), name=OURS, control=FOUND), 53, ["resolver_ok"]),
+        (HostResolver(("10.0.0.1",), name=FAILED, control=FAILED), 8600, ["resolver_port"]),
+        (HostResolver(("10.0.0.1",), name=FAILED, control=FAILED), 53, ["resolver_failing"]),
+        (HostResolver(("127.0.0.53",), name=FAILED, control=FAILED), 8600, ["resolver_systemd"]),
+        (HostResolver(("127.0.0.11",), name=FAILED, control=FAILED), 53, ["resolver_docker"]),
+        (HostResolver(("192.0.2.1",), name=FAILED, control=FAILED), 53, ["resolver_elsewhere"]),
+        (HostResolver(("192.0.2.1",), name=OTHER, control=OTHER), 53, ["resolver_elsewhere", "resolver_differs"]),
+        (HostResolver(("10.0.0.1",), name=OTHER, control=FOUND), 53, ["resolver_differs"]),
+        (HostResolver(name=OURS, control=FOUND, short=FAILED), 53, ["search_domain", "resolver_ok"]),
+        (HostResolver((), SEARCH, 1, OURS, OTHER, FOUND), 53, ["ndots", "resolver_ok"]),
+        (HostResolver((), SEARCH, 4, OURS, OTHER, FOUND), 53, ["search_order", "resolver_ok"]),
+        (HostResolver((), SEARCH, 1, OURS, OURS, FOUND), 53, ["resolver_ok"]),
     ],
 )
 def test_findings_about_the_resolver(resolver, port, expected):
@@ -224,14 +224,14 @@ def test_findings_about_the_resolver(resolver, port, expected):
 
 
 def test_remedy_for_systemd_resolved_is_the_setup_command():
-    facts = facts_of(instance(), host=Host(("127.0.0.53",), name=FAILED, control=FAILED))
+    facts = facts_of(instance(), host=HostResolver(("127.0.0.53",), name=FAILED, control=FAILED))
     [finding] = diagnose(facts).findings
     assert "`discovery setup-resolver`" in finding.remedy
     assert "`--zone cluster.local --name-server 10.0.0.1:53`" in finding.remedy
 
 
 def test_cname_that_the_resolver_does_not_follow_is_reported():
-    facts = facts_of(instance(), host=Host(("10.0.0.1",), name=FAILED, control=FOUND))
+    facts = facts_of(instance(), host=HostResolver(("10.0.0.1",), name=FAILED, control=FOUND))
     facts.responses["A"]["answers"][0].update(type="CNAME", data="db.example.")
     assert codes(facts) == ["resolver_cname"]
 
@@ -440,7 +440,7 @@ def test_maintenance_of_a_host_does_not_hide_another_cause():
 
 
 def test_text_starts_with_the_cause_and_leaves_the_resolver_to_verbose():
-    resolver = Host(("192.0.2.1",), name=FAILED, short=FAILED, control=FAILED)
+    resolver = HostResolver(("192.0.2.1",), name=FAILED, short=FAILED, control=FAILED)
     explanation = diagnose(facts_of(instance(status="draining"), name="web", host=resolver))
 
     text = explain_text.render(explanation)
@@ -452,7 +452,7 @@ def test_text_starts_with_the_cause_and_leaves_the_resolver_to_verbose():
 
 
 def test_resolver_keeps_its_finding_if_it_is_the_cause():
-    resolver = Host(("192.0.2.1",), name=FAILED, short=FAILED, control=FAILED)
+    resolver = HostResolver(("192.0.2.1",), name=FAILED, short=FAILED, control=FAILED)
     text = explain_text.render(diagnose(facts_of(instance(), name="web", host=resolver)))
     assert "/etc/resolv.conf has 192.0.2.1" in text
     assert "search domain" not in text

@@ -10,7 +10,7 @@ from discovery.base.traffic.selection import Position, profile, select
 from discovery.base.traffic.selection_outcome import outcomes
 from discovery.cli.explain import instances, policy, target
 from discovery.cli.explain.diagnosis import diagnose
-from discovery.cli.explain.facts import Facts, Host, Lookup
+from discovery.cli.explain.facts import Facts, HostResolver, Lookup
 from discovery.cli.services import explain_text
 
 WEB = "web.default.svc.cluster.local"
@@ -100,7 +100,7 @@ def test_split_tag_that_the_name_excludes_is_no_warning():
 def test_resolver_may_return_any_group(address, expected):
     members = [instance(1, "v1"), instance(2, "v2"), instance(3, "v1", locality="eu/b"), instance(4, "v1", priority=1)]
     facts = facts_of(members, prefer=["zone"], use_priority=True, split={"v1": 90, "v2": 10})
-    facts.host = Host(name=Lookup(WEB, (address,)), control=CONTROL)
+    facts.host = HostResolver(name=Lookup(WEB, (address,)), control=CONTROL)
     assert codes(facts) == expected
     assert ("but not with this host's resolver" in diagnose(facts).verdict) == (expected == ["resolver_differs"])
 
@@ -108,16 +108,16 @@ def test_resolver_may_return_any_group(address, expected):
 def test_short_name_may_return_another_group():
     facts = facts_of([instance(1, "v1"), instance(2, "v2")], "web", split={"v1": 90, "v2": 10})
     search = ("default.svc.cluster.local",)
-    facts.host = Host((), search, 1, Lookup(WEB, ("10.0.0.1",)), Lookup("web", ("10.0.0.2",)), CONTROL)
+    facts.host = HostResolver((), search, 1, Lookup(WEB, ("10.0.0.1",)), Lookup("web", ("10.0.0.2",)), CONTROL)
     assert codes(facts) == ["resolver_ok"]
-    facts.host = Host((), search, 1, Lookup(WEB, ("10.0.0.1",)), Lookup("web", ("192.0.2.9",)), CONTROL)
+    facts.host = HostResolver((), search, 1, Lookup(WEB, ("10.0.0.1",)), Lookup("web", ("192.0.2.9",)), CONTROL)
     assert codes(facts) == ["search_order", "resolver_ok"]
 
 
 def test_resolver_that_does_not_forward_an_extra_zone_is_reported():
     facts = facts_of([instance(1)], use_priority=True)
     facts.target = target.Target("service", "db.corp.internal", zone="corp.internal")
-    facts.host = Host(name=Lookup("db.corp.internal", error="not known"), control=CONTROL)
+    facts.host = HostResolver(name=Lookup("db.corp.internal", error="not known"), control=CONTROL)
     (finding,) = diagnose(facts).findings
     assert (finding.code, "Forward corp.internal" in finding.remedy) == ("resolver_zone", True)
 

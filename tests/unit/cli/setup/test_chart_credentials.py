@@ -5,7 +5,7 @@ from unittest.mock import Mock
 import pytest
 
 from discovery.cli.setup.chart import credentials
-from discovery.cli.setup.configuration import Host
+from discovery.cli.setup.configuration import HostIdentity
 from discovery.cli.setup.layout import Layout
 from discovery.daemon.node import bootstrap
 
@@ -36,7 +36,7 @@ def new_volume_waits(tmp_path_factory, monkeypatch, secrets):
     def prepare(**settings):
         volume = tmp_path_factory.mktemp("volume")
         monkeypatch.setattr(credentials, "LAYOUT", Layout(volume, volume))
-        credentials.prepare_volume(SETTINGS | settings, Host("n1", "127.0.0.1", 0, 0, 0))
+        credentials.prepare_volume(SETTINGS | settings, HostIdentity("n1", "127.0.0.1", 0, 0, 0))
         return (volume / bootstrap.AWAITED_FILE).exists()
 
     return prepare

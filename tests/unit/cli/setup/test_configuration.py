@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from discovery.base.config.schema import Config
 from discovery.cli.setup import configuration
-from discovery.cli.setup.configuration import Cluster, Host, Member
+from discovery.cli.setup.configuration import Cluster, HostIdentity, Member
 from discovery.cli.setup.layout import Layout
 
 LAYOUT = Layout(Path("/etc/discovery"), Path("/var/lib/discovery"))
@@ -19,7 +19,7 @@ ADDRESSES = st.ip_addresses().filter(lambda address: not address.is_loopback).ma
 
 
 def node(address: str) -> str:
-    return configuration.for_node(Host("n1", address, 8500, 8600, 8300), CLUSTER, LAYOUT)
+    return configuration.for_node(HostIdentity("n1", address, 8500, 8600, 8300), CLUSTER, LAYOUT)
 
 
 def moved(text: str, old: str, new: str, **peers: str) -> str:
@@ -79,7 +79,7 @@ def test_peers_that_have_moved_are_replaced_or_added():
 def test_host_copies_the_ttls_of_its_cluster_unless_they_are_the_defaults():
     def dns_section(grant):
         cluster = msgspec.convert({"ca": "", "zone": "a.test", "datacenter": "dc1", **grant}, configuration.Cluster)
-        text = configuration.for_node(Host("n1", "10.0.0.1", 8500, 8600, 8300), cluster, LAYOUT)
+        text = configuration.for_node(HostIdentity("n1", "10.0.0.1", 8500, 8600, 8300), cluster, LAYOUT)
         return {key: value for key, value in tomllib.loads(text)["dns"].items() if key != "listen"}
 
     assert dns_section({"dns_ttl": 30, "dns_service_ttl": 0}) == {"ttl": 30, "service_ttl": 0}

@@ -17,7 +17,7 @@ from discovery.base.system.state_file import StateFile
 from discovery.base.traffic.calls import HostCalls
 from discovery.containers.model import overlay_files
 from discovery.containers.model.messages import Answering, Bye, Peers, Status
-from discovery.containers.model.overlay_files import Backend, BalancedService, Membership, Report, Services
+from discovery.containers.model.overlay_files import Backend, BalancedService, InstalledNetwork, Membership, Services
 from discovery.containers.model.settings import TrackerSettings
 from discovery.containers.network.kernel import changes, probes
 from discovery.containers.network.model import ledger
@@ -161,7 +161,7 @@ class Host:
         self.daemon.link.send(Peers.of(OverlayHosts(RANGE, hosts)))
 
     def report(self):
-        return StateFile(self.directory / overlay_files.REPORT, Report()).value
+        return StateFile(self.directory / overlay_files.REPORT, InstalledNetwork()).value
 
     def ledger(self):
         return StateFile(self.directory / main.LEDGER_FILE, ledger.Ledger())
@@ -240,8 +240,8 @@ async def test_daemon_gets_the_report_and_the_registration_with_the_cluster_addr
     [record] = await until(lambda: list(running.daemon.registry.store.all_instances()))
 
     assert dict(record.spec.meta)["container.cluster_address"] == ADDRESS
-    report = running.daemon.received[Report]
-    assert report == Report(OWN.block, group_addresses=report.group_addresses)
+    report = running.daemon.received[InstalledNetwork]
+    assert report == InstalledNetwork(OWN.block, group_addresses=report.group_addresses)
     assert [each.address for each in report.group_addresses] == ["10.210.1.1", "10.210.1.255"]
 
 
@@ -432,7 +432,7 @@ async def test_stalled_copies_on_disk_hold_up_no_change(running, monkeypatch):
             running.set_hosts(OWN, peer)
             want_service(running, number, f"10.0.0.1{number}")
             await until(lambda peer=peer: running.kernel.plans[-1].tunnel.peers == (peer,), 20)
-            await until(lambda number=number: running.daemon.received[Report].services_version == number, 20)
+            await until(lambda number=number: running.daemon.received[InstalledNetwork].services_version == number, 20)
     finally:
         disk_responds.set()
 

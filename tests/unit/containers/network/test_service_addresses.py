@@ -20,7 +20,13 @@ from discovery.cluster.registry.readiness import ALL, Problem
 from discovery.cluster.store import Store
 from discovery.containers.model import overlay_files
 from discovery.containers.model.messages import Peers
-from discovery.containers.model.overlay_files import CONFIRMED_S_MAX, UNCONFIRMED_S_MAX, Report, Services, is_recent
+from discovery.containers.model.overlay_files import (
+    CONFIRMED_S_MAX,
+    UNCONFIRMED_S_MAX,
+    InstalledNetwork,
+    Services,
+    is_recent,
+)
 from discovery.containers.network.daemon import address_allocator, address_installer, address_plan
 from discovery.containers.network.daemon.address_allocator import AddressAllocator
 from discovery.containers.network.daemon.address_installer import TROUBLE_S_MAX, AddressInstaller
@@ -59,7 +65,7 @@ class Cluster:
         monkeypatch.setattr(address_installer, "time", clock)
         self.version = 0
         self.has_overlay_process = True
-        self.report = Report("10.210.1.0/24")
+        self.report = InstalledNetwork("10.210.1.0/24")
         self.config = Config(id="h1", data_dir=str(directory), containers=Containers(overlay=RANGE))
         self.directory = directory / overlay_files.DIRECTORY
         self.directory.mkdir()
@@ -84,7 +90,7 @@ class Cluster:
     def restart_daemon(self):
         self.registry.waiting.catalog_listeners.remove(self.installer)
         StateFile(self.directory / overlay_files.SERVICES, Services()).save(self.sent(), durable=False)
-        StateFile(self.directory / overlay_files.REPORT, Report()).save(self.report, durable=False)
+        StateFile(self.directory / overlay_files.REPORT, InstalledNetwork()).save(self.report, durable=False)
         self.installer = AddressInstaller(self.config, self.registry, self.link, lambda: None)
 
     async def settle(self, seconds=0):
@@ -97,7 +103,7 @@ class Cluster:
                 if self.has_overlay_process:
                     sent = self.sent()
                     self.report = replace(self.report, services_version=sent.version, services_revision=sent.revision)
-                    self.link.handlers[Report](self.report)
+                    self.link.handlers[InstalledNetwork](self.report)
             await self.installer.step()
 
     def sent(self):

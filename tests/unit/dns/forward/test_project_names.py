@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from discovery.base.traffic import reach
 from discovery.base.traffic.container_names import NO_PROJECT, UNKNOWN_PROJECT
-from discovery.base.traffic.hosts import FROM_HOST, AddressState, Host, HostNetwork
+from discovery.base.traffic.hosts import FROM_HOST, AddressState, HostNetwork, NetworkedHost
 from discovery.base.traffic.projects import CallerGroup, ContainerService, GroupAddress
 from discovery.dns.forward import handler
 from discovery.dns.forward.project_names import WAIT_AGAIN_S, WAIT_S_MAX
@@ -31,12 +31,12 @@ WEB = of_shop("web")
 
 def set_own(server, *services, callers=CALLERS, environment=""):
     network = replace(PRIVATE, container_services=services, environment=environment)
-    server.zone.hosts.set_own(Host("n1", OWN_HOST, network, caller_projects=callers))
+    server.zone.hosts.set_own(NetworkedHost("n1", OWN_HOST, network, caller_projects=callers))
 
 
 def put_other(server, *services, name="n2", address=MEMBER, environment=""):
     network = replace(PRIVATE, container_services=services, environment=environment)
-    server.zone.hosts.put(name, Host(name, address, network))
+    server.zone.hosts.put(name, NetworkedHost(name, address, network))
 
 
 @pytest.fixture
@@ -304,7 +304,7 @@ def test_stand_in_tells_the_project_from_the_source_in_the_tunnel(overlay):
     groups = {"10.210.3.1": NO_PROJECT, "10.210.3.7": BACK, "10.210.3.8": CallerGroup("blog")}
     listed = tuple(GroupAddress(*each) for each in groups.items())
     network = replace(PRIVATE, has_overlay=True, container_services=(of_shop("cache"),), group_addresses=listed)
-    overlay.zone.hosts.put("n3", Host("n3", THIRD_HOST, network))
+    overlay.zone.hosts.put("n3", NetworkedHost("n3", THIRD_HOST, network))
     overlay.zone.put_instance(replica("api", "a", 1))
     overlay.zone.put_instance(replica("cache", "b", 2))
     overlay.zone.put_instance(replica("web", "c", 3))
@@ -324,7 +324,7 @@ def test_stand_in_gives_a_project_that_is_apart_no_name_of_its_namesake(overlay,
     own = GroupAddress("10.210.3.7", UNKNOWN_PROJECT)
     apart = ContainerService("shop", "web", is_apart=True)
     network = replace(PRIVATE, has_overlay=True, container_services=(apart,), group_addresses=(outsider, own))
-    overlay.zone.hosts.put("n3", Host("n3", THIRD_HOST, network))
+    overlay.zone.hosts.put("n3", NetworkedHost("n3", THIRD_HOST, network))
     put_other(overlay, DB)
 
     assert overlay.ask(name, own.address) == "SERVFAIL"
@@ -335,7 +335,7 @@ def test_stand_in_gives_a_project_that_is_apart_no_name_of_its_namesake(overlay,
 def test_stand_in_gives_no_bare_name_to_the_first_project_of_a_host_whose_daemon_is_stopped(overlay):
     outsider = GroupAddress("10.210.3.1", NO_PROJECT)
     overlay.zone.hosts.put(
-        "n3", Host("n3", THIRD_HOST, replace(PRIVATE, has_overlay=True, group_addresses=(outsider,)))
+        "n3", NetworkedHost("n3", THIRD_HOST, replace(PRIVATE, has_overlay=True, group_addresses=(outsider,)))
     )
 
     assert overlay.ask("db", "10.210.3.7") == "SERVFAIL"
@@ -379,7 +379,7 @@ def test_podman_gets_only_qualified_names(server):
 
 
 def test_host_without_private_projects_keeps_its_answers(server):
-    server.zone.hosts.put("n3", Host("n3", THIRD_HOST, HostNetwork(tracks_containers=True)))
+    server.zone.hosts.put("n3", NetworkedHost("n3", THIRD_HOST, HostNetwork(tracks_containers=True)))
 
     assert server.ask("db", THIRD_HOST) == DEFAULT_DB
 

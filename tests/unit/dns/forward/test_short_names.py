@@ -3,7 +3,7 @@
 import pytest
 
 from discovery.base import limits
-from discovery.base.traffic.hosts import FROM_HOST, Host, HostNetwork
+from discovery.base.traffic.hosts import FROM_HOST, HostNetwork, NetworkedHost
 from discovery.dns.zone.former_names import PERIOD_S
 from harness.fakes.dns_case import instance
 from harness.fakes.forwarding_worker import CONTAINER, MEMBER, NETWORK, STRANGER, Server
@@ -172,7 +172,7 @@ def test_worker_without_the_state_does_not_deny_a_short_name(server):
 
 
 def test_cluster_without_containers_completes_no_name(server):
-    server.zone.hosts.set_own(Host("n1", "10.0.0.1"))
+    server.zone.hosts.set_own(NetworkedHost("n1", "10.0.0.1"))
     server.zone.hosts.clear()
     assert server.ask("web", "10.0.0.1") == "NXDOMAIN"
 
@@ -193,7 +193,7 @@ def test_search_domain_serves_any_client_and_is_not_forwarded(server):
     ("source", "neighbor", "other"), [("172.17.0.0/16", CONTAINER, "10.0.0.1"), (FROM_HOST, "10.0.0.1", CONTAINER)]
 )
 def test_project_name_is_denied_only_to_its_project(server, name, source, neighbor, other):
-    server.zone.hosts.set_own(Host("n1", "10.0.0.1", NETWORK, project_callers={"web": [source]}))
+    server.zone.hosts.set_own(NetworkedHost("n1", "10.0.0.1", NETWORK, project_callers={"web": [source]}))
     for _ in range(3):
         assert server.ask(name, other) == "10.1.0.1"
         assert server.ask(name, MEMBER) == "10.1.0.1"
@@ -204,7 +204,7 @@ def test_project_name_is_denied_only_to_its_project(server, name, source, neighb
 
 
 def test_project_name_of_another_host_fails_for_a_caller_on_that_host(server):
-    server.zone.hosts.put("n2", Host("n2", MEMBER, HostNetwork(project_names=("web",))))
+    server.zone.hosts.put("n2", NetworkedHost("n2", MEMBER, HostNetwork(project_names=("web",))))
     assert server.ask("web", MEMBER) == "SERVFAIL"
     assert server.ask("web.dns.discovery", MEMBER) == "SERVFAIL"
     assert server.ask("web.default", MEMBER) == "10.1.0.1"

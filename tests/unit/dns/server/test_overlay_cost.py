@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from discovery.base.traffic.hosts import Host, HostNetwork
+from discovery.base.traffic.hosts import HostNetwork, NetworkedHost
 from discovery.dns.server.network_responder import NetworkResponder
 from discovery.dns.zone.settings import DnsSettings
 from harness.bench.call_counts import counting
@@ -53,7 +53,7 @@ def test_marks_and_new_hosts_keep_the_answers_of_other_services():
 
     worker.zone.put_instance(replace(container(0, 0), marks=("host",)))
     worker.zone.put_instance(replace(container(1, 0), marks=()))
-    worker.zone.hosts.put("n9", Host("n9", "192.0.2.9", HostNetwork(has_overlay=True)))
+    worker.zone.hosts.put("n9", NetworkedHost("n9", "192.0.2.9", HostNetwork(has_overlay=True)))
 
     assert worker.calls("svc0") > CALLS_PER_BATCH
     assert worker.calls(f"svc{HEALTHY}") <= CALLS_PER_BATCH

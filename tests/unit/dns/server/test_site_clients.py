@@ -1,6 +1,6 @@
 """Which clients get the zones and may use forwarding by default."""
 
-from discovery.base.traffic.hosts import Host, HostNetwork, Hosts
+from discovery.base.traffic.hosts import HostNetwork, Hosts, NetworkedHost
 from discovery.dns.server.site_clients import SiteClients
 from discovery.dns.zone.settings import FORWARD_CLIENTS
 
@@ -17,8 +17,8 @@ def test_own_public_address_counts_before_any_host_is_known():
 
 def test_public_addresses_of_a_host_count_while_it_is_a_member():
     network = HostNetwork(addresses=("2001:db8::2", "10.0.0.2"), bridges=("192.0.2.0/24",))
-    hosts = Hosts([Host("n2", "198.51.100.2", network), Host("n3", "n3.example.com")])
-    hosts.set_own(Host("n1", "10.0.0.1", HostNetwork(bridges=("203.0.113.0/24",))))
+    hosts = Hosts([NetworkedHost("n2", "198.51.100.2", network), NetworkedHost("n3", "n3.example.com")])
+    hosts.set_own(NetworkedHost("n1", "10.0.0.1", HostNetwork(bridges=("203.0.113.0/24",))))
     clients = SiteClients([])
 
     assert clients.update(hosts, is_in_shared_range=False)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from discovery.host.liveness.host_detector import FLAP_HOLD_S, UNLOCATED_S, HostDetector, Report
+from discovery.host.liveness.host_detector import FLAP_HOLD_S, UNLOCATED_S, HostDetector, NodeObservations
 from discovery.host.liveness.host_probes import RETURN_WAIT_S, ROUTINE_S, SLOW_S
 from harness.scale import scaled
 from harness.sim.host_detection import Site
@@ -220,7 +220,7 @@ def test_idle_host_gets_one_probe_from_each_node_per_interval():
 
 def test_loopback_is_never_probed():
     detector = HostDetector("n0", 8500, lambda _: True)
-    detector.receive("n0", Report(frozenset({"127.0.0.2", "::1"})), 0)
+    detector.receive("n0", NodeObservations(frozenset({"127.0.0.2", "::1"})), 0)
     detector.locate({"e0": ["127.0.0.2"], "e1": ["::1"]}, {"n0": 8300}, [], 0)
     assert not detector.due(0)
     assert not list(detector.conditions(UNLOCATED_S))
@@ -228,9 +228,9 @@ def test_loopback_is_never_probed():
 
 def test_restarted_node_asks_for_the_feeds_of_its_peer():
     detector = HostDetector("n0", 8500, lambda _: True)
-    assert not detector.receive("n1", Report(), 0)
-    assert detector.receive("n1", Report(frozenset()), 0)
-    assert detector.receive("n1", Report(), 0)
+    assert not detector.receive("n1", NodeObservations(), 0)
+    assert detector.receive("n1", NodeObservations(frozenset()), 0)
+    assert detector.receive("n1", NodeObservations(), 0)
 
 
 @seeds

@@ -2,7 +2,7 @@
 
 import pytest
 
-from discovery.host.liveness.host_detector import HostDetector, Report
+from discovery.host.liveness.host_detector import HostDetector, NodeObservations
 from discovery.host.liveness.host_probes import PROBES, Endpoint, Response
 
 NODES = ("n0", "n1", "n2")
@@ -28,11 +28,11 @@ class Node:
         self.detector.locate(self.agents, dict.fromkeys(members, 8300), peers, self.now)
 
     def observe(self, feeds=(), marked=(), responses=()):
-        own = Report(frozenset(ADDRESSES[name] for name in feeds))
+        own = NodeObservations(frozenset(ADDRESSES[name] for name in feeds))
         return self.detector.observe(own, responses, marked, self.now)
 
     def hear(self, node, feeds=(), **fields):
-        report = Report(frozenset(feeds), **{name: frozenset(value) for name, value in fields.items()})
+        report = NodeObservations(frozenset(feeds), **{name: frozenset(value) for name, value in fields.items()})
         self.detector.receive(node, report, self.now)
 
     def probe_in_vain(self, endpoint):
@@ -75,7 +75,7 @@ def test_removed_member_has_no_vote(node):
     node.hear("n2", silent=["e0"])
     node.locate(members=["n0", "n1"])
     assert node.verdicts() == {}
-    assert not node.detector.receive("n2", Report(), node.now)
+    assert not node.detector.receive("n2", NodeObservations(), node.now)
 
 
 @pytest.mark.parametrize("sign", [{"responding": ["e0"]}, {"renewed": ["e0"]}, {"feeds": [E0.address]}], ids=str)
@@ -197,7 +197,7 @@ def test_new_host_is_probed_at_once_and_not_presumed_alive(node):
     node.agents["e9"] = ["10.9.9.9"]
     node.locate(peers=["10.9.9.9"])
     assert Endpoint("10.9.9.9", 8500) in node.detector.due(node.now)
-    node.detector.observe(Report(), [], ["e9"], node.now)
+    node.detector.observe(NodeObservations(), [], ["e9"], node.now)
     assert node.detector.verdicts(NODES, node.now) == {}
 
 
@@ -235,5 +235,5 @@ def test_hosts_that_respond_without_a_daemon_are_no_reason_for_doubt(node):
 
 def test_report_without_feeds_keeps_the_earlier_ones(node):
     node.hear("n1", feeds=[E0.address])
-    node.detector.receive("n1", Report(), node.now)
+    node.detector.receive("n1", NodeObservations(), node.now)
     assert node.verdicts(marked=["e0"]) == {"e0": False}

@@ -8,7 +8,7 @@ import pytest
 from discovery.cli.drill.report.evaluation import Limits, Observations, evaluate
 from discovery.cli.drill.report.html import to_html
 from discovery.cli.drill.report.impact import Absence, AtRisk, Impact, InstanceHistory, Outage, Resource
-from discovery.cli.drill.report.model import Report, Result, to_json
+from discovery.cli.drill.report.model import DrillReport, Result, to_json
 from discovery.cli.drill.report.observations import Reply, Span
 from discovery.cli.drill.report.text import summary
 
@@ -34,7 +34,7 @@ def impact_of(*changes):
 
 
 def report(result, **fields):
-    return Report("1", "2026-01-02T03:04:05", 1, {}, "zone", "commands", 1, 1, [result], **fields)
+    return DrillReport("1", "2026-01-02T03:04:05", 1, {}, "zone", "commands", 1, 1, [result], **fields)
 
 
 def test_absence_lasts_until_the_instance_is_ready_again():

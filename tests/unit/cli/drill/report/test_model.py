@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from discovery.cli.drill.report.evaluation import Measure, Observations
 from discovery.cli.drill.report.html import to_html
 from discovery.cli.drill.report.impact import Absence, AtRisk, Impact, Resource
-from discovery.cli.drill.report.model import Report, Result, Timeline, build_timeline, to_json
+from discovery.cli.drill.report.model import DrillReport, Result, Timeline, build_timeline, to_json
 from discovery.cli.drill.report.observations import NO_ANSWER, SERVFAIL, LeaderTerm, Mark, Reply, Span, WriteAttempt
 from discovery.cli.drill.report.plot import badge_rows, to_svg, x
 from discovery.cli.drill.report.text import summary, verdict
@@ -52,9 +52,9 @@ def sample_timeline() -> Timeline:
     )
 
 
-def report(*results: Result) -> Report:
+def report(*results: Result) -> DrillReport:
     nodes = {"n1": "http://10.0.0.1:8500", "n2": "http://10.0.0.2:8500"}
-    return Report("1.0", "2026-01-02T03:04:05+00:00", 75.0, nodes, "cluster.local", "commands", 100, 200, results)
+    return DrillReport("1.0", "2026-01-02T03:04:05+00:00", 75.0, nodes, "cluster.local", "commands", 100, 200, results)
 
 
 def passed(name: str = "leader-kill", **more: object) -> Result:

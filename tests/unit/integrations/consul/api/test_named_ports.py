@@ -5,7 +5,7 @@ import pytest
 from discovery.base.model import Port
 from discovery.dns.zone.settings import DnsSettings
 from discovery.integrations.syncs.consul import copies, objects
-from discovery.integrations.syncs.consul.convert import Selection
+from discovery.integrations.syncs.consul.convert import CopiedServices
 from harness.fakes.dns_case import Case, Registry, check, responder
 
 
@@ -14,7 +14,7 @@ async def assert_port(client, registry, port):
     health = await client.request("GET", "/v1/health/service/web")
     assert health.json[0]["Service"]["Port"] == port
     assert (await client.request("GET", "/v1/catalog/service/web")).json[0]["ServicePort"] == port
-    [copy] = copies.desired(objects.HEALTH.decode(health.body), Selection(), "old").values()
+    [copy] = copies.desired(objects.HEALTH.decode(health.body), CopiedServices(), "old").values()
     assert copy.service.port == port
     [record] = registry.store.instances("default", "web").values()
     target = "0a000007.addr.dc1.consul."

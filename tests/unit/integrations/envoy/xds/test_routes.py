@@ -9,7 +9,7 @@ from envoy.extensions.upstreams.http.v3.http_protocol_options_pb2 import HttpPro
 
 from discovery.base.command import DeleteService, StartHistory
 from discovery.base.model import Port
-from discovery.base.traffic.hosts import Host, HostNetwork
+from discovery.base.traffic.hosts import HostNetwork, NetworkedHost
 from discovery.cluster.registry.agent_directory import AgentDirectory
 from discovery.cluster.store import Store
 from discovery.host.agent.view import HostView
@@ -93,7 +93,7 @@ async def test_grpc_route_exists_while_an_instance_has_a_grpc_port(xds: Any, ser
 async def test_routes_of_a_local_client_follow_the_view_of_its_host(xds: Any, services: Any) -> None:
     await services.put("web", "a")
     await services.put("web", "b", port="grpc")
-    AgentDirectory.of(services.registry).set_own(Host("n1", "10.0.0.1", HostNetwork()))
+    AgentDirectory.of(services.registry).set_own(NetworkedHost("n1", "10.0.0.1", HostNetwork()))
     view = HostView.of(services.registry)
     routes = Routes(await xds.envoy())
     stored = await routes.next()

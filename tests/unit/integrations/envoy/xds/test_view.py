@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from discovery.base.traffic.hosts import Host, HostNetwork
+from discovery.base.traffic.hosts import HostNetwork, NetworkedHost
 from discovery.cluster.registry.agent_directory import AgentDirectory
 from discovery.host.agent.view import HostView
 from discovery.integrations.envoy.xds.messages import ENDPOINTS
@@ -16,7 +16,7 @@ async def test_stale_node_pushes_its_view_to_a_local_client(xds: Any, services: 
     elsewhere.send(ENDPOINTS, "web.default")
     stored = await elsewhere.receive()
     elsewhere.accept(stored, "web.default")
-    AgentDirectory.of(registry).set_own(Host("n1", "10.0.0.1", HostNetwork()))
+    AgentDirectory.of(registry).set_own(NetworkedHost("n1", "10.0.0.1", HostNetwork()))
     registry.stale_ms = 3_600_000
 
     HostView.of(registry).show({("default", "web", "a"): None})
@@ -35,7 +35,7 @@ async def test_new_edition_updates_only_the_services_that_it_changes(xds: Any, s
     registry = services.registry
     await services.put("web", "a")
     await services.put("db", "a")
-    AgentDirectory.of(registry).set_own(Host("n1", "10.0.0.1", HostNetwork()))
+    AgentDirectory.of(registry).set_own(NetworkedHost("n1", "10.0.0.1", HostNetwork()))
     local = await xds.envoy()
     local.send(ENDPOINTS, "web.default", "db.default")
     local.accept(await local.receive(), "web.default", "db.default")

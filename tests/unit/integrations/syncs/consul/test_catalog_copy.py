@@ -3,7 +3,7 @@
 import random
 
 from discovery.integrations.syncs.consul.catalog import CatalogCopy, Version
-from discovery.integrations.syncs.consul.convert import Selection
+from discovery.integrations.syncs.consul.convert import CopiedServices
 from discovery.integrations.syncs.consul.objects import HealthEntry, Node, Service, Summary
 
 NAMES = ("web", "db", "excluded")
@@ -48,7 +48,11 @@ def run_round(catalog: Catalog, copy: CatalogCopy, sink: dict[str, HealthEntry])
 
 def test_copy_is_right_one_round_after_the_last_change() -> None:
     for seed in range(3000):
-        catalog, copy, sink = Catalog(seed), CatalogCopy(Selection(excluded=("excluded",))), dict[str, HealthEntry]()
+        catalog, copy, sink = (
+            Catalog(seed),
+            CatalogCopy(CopiedServices(excluded=("excluded",))),
+            dict[str, HealthEntry](),
+        )
         for _ in range(4):
             run_round(catalog, copy, sink)
         catalog.is_busy = False

@@ -8,7 +8,7 @@ import pytest
 
 from discovery.base import limits
 from discovery.integrations.syncs.consul import convert, copies
-from discovery.integrations.syncs.consul.convert import Selection
+from discovery.integrations.syncs.consul.convert import CopiedServices
 from discovery.integrations.syncs.consul.objects import HealthEntry, NodeDump, NodeVersion
 
 MARK = {"discovery-sync": "consul"}
@@ -45,31 +45,31 @@ def test_record_keeps_the_failing_checks_if_there_are_too_many() -> None:
 @pytest.mark.parametrize(
     ("selection", "item", "is_mirrored"),
     [
-        (Selection(), entry(), True),
-        (Selection(), entry(Service="consul"), False),
-        (Selection(), entry(Kind="mesh-gateway"), False),
-        (Selection(), entry({"PeerName": "east"}), False),
-        (Selection(), entry({"Meta": {"discovery-sync": "other"}}), False),
-        (Selection(names=("WEB",)), entry(), True),
-        (Selection(names=("db",)), entry(), False),
-        (Selection(excluded=("web",)), entry(Service="Web"), False),
-        (Selection(tags=("a", "B")), entry(Tags=["A", "b", "c"]), True),
-        (Selection(tags=("a", "b")), entry(Tags=["a"]), False),
+        (CopiedServices(), entry(), True),
+        (CopiedServices(), entry(Service="consul"), False),
+        (CopiedServices(), entry(Kind="mesh-gateway"), False),
+        (CopiedServices(), entry({"PeerName": "east"}), False),
+        (CopiedServices(), entry({"Meta": {"discovery-sync": "other"}}), False),
+        (CopiedServices(names=("WEB",)), entry(), True),
+        (CopiedServices(names=("db",)), entry(), False),
+        (CopiedServices(excluded=("web",)), entry(Service="Web"), False),
+        (CopiedServices(tags=("a", "B")), entry(Tags=["A", "b", "c"]), True),
+        (CopiedServices(tags=("a", "b")), entry(Tags=["a"]), False),
     ],
 )
-def test_selection(selection: Selection, item: HealthEntry, is_mirrored: bool) -> None:
+def test_selection(selection: CopiedServices, item: HealthEntry, is_mirrored: bool) -> None:
     assert selection.mirrors(item) == is_mirrored
 
 
 def test_instances_from_any_consul_get_no_copy() -> None:
     entries = [entry(ID="own"), entry(ID="etcd", Mirror="etcd/etcd"), entry(ID="loop", Mirror="consul/other")]
-    assert [id for _, id in copies.desired(entries, Selection(), "consul")] == ["own", "etcd"]
+    assert [id for _, id in copies.desired(entries, CopiedServices(), "consul")] == ["own", "etcd"]
 
 
 def test_copy_has_only_metadata_that_consul_accepts() -> None:
     meta = {"a.b": "", "consul-x": "", "a-long": "é" * 300, "discovery-sync": "other"}
     meta |= {f"k{number}": "v" for number in range(64)}
-    (copy,) = copies.desired([entry(Meta=meta)], Selection(), "consul").values()
+    (copy,) = copies.desired([entry(Meta=meta)], CopiedServices(), "consul").values()
     assert copy.service.meta is not None
     assert (len(copy.service.meta), copy.service.meta["discovery-sync"]) == (64, "consul")
     assert not copy.service.meta.keys() & {"a.b", "consul-x", "a-long"}
@@ -125,7 +125,7 @@ def test_one_plan_converges_without_a_gap_and_spares_other_clients(seed: int) ->
             if rng.random() < 0.6
         ]
         services = {
-            n: copies.desired([e for e in entries if e.service.service == n], Selection(), "consul") for n in "ab"
+            n: copies.desired([e for e in entries if e.service.service == n], CopiedServices(), "consul") for n in "ab"
         }
         groups, conflicts = consul.read().plan(services)
         actions = [change.action for group in groups for change in group.changes]

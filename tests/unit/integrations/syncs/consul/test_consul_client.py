@@ -14,7 +14,7 @@ import pytest
 from discovery.integrations.syncs.consul import client as module
 from discovery.integrations.syncs.consul.adapter import ConsulAdapter
 from discovery.integrations.syncs.consul.client import ConsulClient
-from discovery.integrations.syncs.consul.convert import Selection
+from discovery.integrations.syncs.consul.convert import CopiedServices
 from discovery.integrations.syncs.engine.model import SourceUnavailable
 from discovery.integrations.syncs.source_http import RequestFailed
 
@@ -65,7 +65,7 @@ def serving(reply: Callable[[str, int], Reply]) -> Iterator[ConsulClient]:
 )
 def test_doubtful_response_is_not_an_empty_service(reply: Reply, reason: str) -> None:
     with serving(lambda path, index: reply) as client, pytest.raises(SourceUnavailable, match=reason):
-        ConsulAdapter(client, Selection()).read(("default", "web"), 30)
+        ConsulAdapter(client, CopiedServices()).read(("default", "web"), 30)
 
 
 @pytest.mark.parametrize(
@@ -83,7 +83,7 @@ def test_unknown_format_of_an_internal_route_is_not_a_catalog(dump: object, auth
         serving(lambda path, index: (200, {}, authorizations if "acl" in path else dump)) as client,
         pytest.raises(SourceUnavailable, match="cannot decode"),
     ):
-        ConsulAdapter(client, Selection()).follow("", sink, threading.Event())
+        ConsulAdapter(client, CopiedServices()).follow("", sink, threading.Event())
 
 
 def test_oversized_response_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
