@@ -187,7 +187,7 @@ def get_without_dns(api, path):
 
 
 async def explain(client, name):
-    with http.Client([f"http://127.0.0.1:{client.port}"], None, 30) as api:
+    with http.Client([f"http://127.0.0.1:{client.port}"], "", 30) as api:
         facts = await asyncio.to_thread(Collector(partial(get_without_dns, api)).collect, name, "default")
     return diagnose(facts)
 
