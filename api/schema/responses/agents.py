@@ -1,9 +1,10 @@
 """The list of agents."""
 
-from typing import Literal
+from typing import Annotated
 
 import msgspec
 
+from discovery.api.schema.responses.enums import known
 from discovery.base.conditions import Condition
 from discovery.base.traffic.hosts import HostNetwork
 
@@ -33,7 +34,7 @@ class AgentView(msgspec.Struct):
     meta: dict[str, str]
     version: str
     url: str
-    status: Literal["alive", "failed"]
+    status: Annotated[str, known("alive", "failed")]
     lag_revisions: int | None
     last_contact_ms: int | None
     contacted_nodes: list[str]

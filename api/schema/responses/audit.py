@@ -1,8 +1,13 @@
 """The audit trail."""
 
+from typing import Annotated, get_args
+
 import msgspec
 
+from discovery.api.schema.responses.enums import known
 from discovery.base.command import AuditKind
+
+_Kind = Annotated[str, known(*get_args(AuditKind))]
 
 
 class AuditRecordView(msgspec.Struct):
@@ -10,7 +15,7 @@ class AuditRecordView(msgspec.Struct):
 
     id: int
     time: str | None
-    kind: AuditKind
+    kind: _Kind
     action: str
     name: str
     detail: str
@@ -22,7 +27,7 @@ class AuditRecordView(msgspec.Struct):
 class AuditRetention(msgspec.Struct):
     """The records kept of one kind. None after ``complete_since`` was dropped; null means that none ever was."""
 
-    kind: AuditKind
+    kind: _Kind
     records: int
     limit: int
     complete_since: str | None

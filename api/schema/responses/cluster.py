@@ -1,9 +1,10 @@
 """The response types for the cluster's status, quotas and health."""
 
-from typing import Literal
+from typing import Annotated, Literal, get_args
 
 import msgspec
 
+from discovery.api.schema.responses.enums import known
 from discovery.base.conditions import Condition
 
 Role = Literal["leader", "follower", "learner"]
@@ -33,7 +34,7 @@ class Member(msgspec.Struct, gc=False):
     raft_mismatch: str | None
     http: str
     external_url: str | None
-    role: Role
+    role: Annotated[str, known(*get_args(Role))]
     alive: bool
     empty: bool
     last_contact_ms: int | None

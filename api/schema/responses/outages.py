@@ -1,8 +1,10 @@
 """The services that are down, degraded or drained."""
 
-from typing import Literal
+from typing import Annotated
 
 import msgspec
+
+from discovery.api.schema.responses.enums import known
 
 
 class Outage(msgspec.Struct):
@@ -18,7 +20,7 @@ class Outage(msgspec.Struct):
 
     namespace: str
     service: str
-    state: Literal["down", "degraded", "drained"]
+    state: Annotated[str, known("down", "degraded", "drained")]
     ready: int
     not_ready: int
     draining: int

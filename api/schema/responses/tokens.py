@@ -1,9 +1,11 @@
 """The response types for tokens."""
 
-from typing import Literal
+from typing import Annotated
 
 import msgspec
 from msgspec import UNSET, UnsetType
+
+from discovery.api.schema.responses.enums import known
 
 
 class OldSecretView(msgspec.Struct, gc=False):
@@ -21,7 +23,7 @@ class TokenView(msgspec.Struct, gc=False, kw_only=True):
     created: str | None
     creator: str | None
     expires: str | None
-    state: Literal["valid", "expiring", "expired"]
+    state: Annotated[str, known("valid", "expiring", "expired")]
     old_secrets: list[OldSecretView]
 
 

@@ -2,13 +2,14 @@
 
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
-from typing import Any, Final, get_args
+from typing import Final, get_args
 
 import click
 
+from discovery.api.schema.responses.audit import AuditRecords, AuditRecordView
 from discovery.base import limits
 from discovery.base.command import AuditKind
-from discovery.cli.common import options, output
+from discovery.cli.common import decoding, options, output
 from discovery.cli.common.command import Command
 from discovery.client import http
 
@@ -60,43 +61,54 @@ def audit(
     if actor == "":
         raise click.BadParameter("must not be empty; omit it to show all actors", param_hint="--actor")
     query = {"name": name, "kind": ",".join(kinds) or None, "actor": actor, "from": _time(since), "to": _time(until)}
-    body = _read(query | {"after": before}, limit, client)
+    pages = _read(query | {"after": before}, limit, client)
     if as_json:
-        output.print_json(body)
-    else:
-        click.echo(output.table(HEADINGS, map(_row, reversed(body["records"]))))
-        _print_notes(body, kinds, since)
+        output.print_json(_merged_json(pages))
+        return
+    records = [record for _, page in pages for record in page.records]
+    click.echo(output.table(HEADINGS, map(_row, reversed(records))))
+    _, last = pages[-1]
+    _print_notes(last, kinds, since)
 
 
 def _time(unix_s: float | None) -> str | None:
     return None if unix_s is None else datetime.fromtimestamp(unix_s, UTC).isoformat().replace("+00:00", "Z")
 
 
-def _read(query: Mapping[str, Any], limit: int, client: http.Client) -> dict[str, Any]:
-    """Return the last page that was read, with the records of all pages."""
-    records: list[Any] = []
+def _read(query: Mapping[str, object], limit: int, client: http.Client) -> list[tuple[http.Response, AuditRecords]]:
+    """Return each page, both as it arrived and decoded."""
+    pages = []
+    count = 0
     while True:
-        size = min(limit - len(records), limits.LIST_LIMIT_MAX) if limit else limits.LIST_LIMIT_MAX
-        body: dict[str, Any] = options.read(client, http.path("audit"), **query, limit=size)
-        records += body["records"]
-        if "next" not in body or len(records) == limit:
-            return body | {"records": records}
-        query = {**query, "after": body["next"]}
+        size = min(limit - count, limits.LIST_LIMIT_MAX) if limit else limits.LIST_LIMIT_MAX
+        response = decoding.get(client, http.path("audit"), **query, limit=size)
+        page = decoding.decode(response, AuditRecords)
+        pages.append((response, page))
+        count += len(page.records)
+        if not page.next or count == limit:
+            return pages
+        query = {**query, "after": page.next}
 
 
-def _row(record: Mapping[str, Any]) -> tuple[object, ...]:
-    source = f"{record['address']} via {record['edge']}" if record["edge"] else record["address"]
-    what = (record[field] for field in ("kind", "action", "name", "detail"))
-    return record["id"], record["time"], record["actor"], source, *what
+def _merged_json(pages: Sequence[tuple[http.Response, AuditRecords]]) -> decoding.Document:
+    """Return the JSON of the last page, with the records of all pages."""
+    records = [record for response, _ in pages for record in decoding.documents(response, "records")]
+    last, _ = pages[-1]
+    return decoding.document(last) | {"records": records}
 
 
-def _print_notes(body: Mapping[str, Any], kinds: Sequence[str], since: float | None) -> None:
+def _row(record: AuditRecordView) -> tuple[object, ...]:
+    source = f"{record.address} via {record.edge}" if record.edge else record.address
+    return record.id, record.time, record.actor, source, record.kind, record.action, record.name, record.detail
+
+
+def _print_notes(page: AuditRecords, kinds: Sequence[str], since: float | None) -> None:
     """Say why the table may lack changes that the filters match."""
-    if "next" in body:
-        output.note(f"note: there are older records; add --before {body['next']}, or --limit 0 for all")
+    if page.next:
+        output.note(f"note: there are older records; add --before {page.next}, or --limit 0 for all")
         return
-    for row in body["retention"]:
-        complete = row["complete_since"]
-        is_relevant = not kinds or row["kind"] in kinds
+    for row in page.retention:
+        complete = row.complete_since
+        is_relevant = not kinds or row.kind in kinds
         if complete and is_relevant and (since is None or since <= datetime.fromisoformat(complete).timestamp()):
-            output.note(f"note: at most {row['limit']} {row['kind']} records are kept; some up to {complete} are gone")
+            output.note(f"note: at most {row.limit} {row.kind} records are kept; some up to {complete} are gone")

@@ -2,19 +2,22 @@
 
 import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from http import HTTPStatus
 from typing import Any, Final
 
 import click
 
+from discovery.api.schema.responses.agents import Agents, AgentView
+from discovery.api.schema.responses.cluster import Cluster, Member
 from discovery.base.access import host_tokens
 from discovery.base.reserved_keys.agents import HEARTBEAT_S
 from discovery.base.text import printable
-from discovery.cli.common import options, output
+from discovery.cli.common import decoding, options, output
 from discovery.cli.common.command import Command, Group
 from discovery.cli.common.progress import Progress
-from discovery.client.http import API, Client, path
+from discovery.client.http import API, Client, Response, path
+lazy from discovery.base.reserved_keys.overlay_blocks import OverlayHosts
 
 PATH: Final = API + "cluster"
 POLL_INTERVAL_S: Final = 0.2
@@ -80,22 +83,26 @@ def add(id: str, raft: str, http: str, wait_s: float, as_json: bool, client: Cli
     joins as a learner and becomes a voter once it has caught up, so adding it does not endanger the quorum.
     """
     with Progress(f"adding {id}") as progress:
-        body = options.write(client, "POST", f"{PATH}/members", {"id": id, "raft": raft, "http": http})
+        response = decoding.write(client, "POST", f"{PATH}/members", {"id": id, "raft": raft, "http": http})
         deadline = time.monotonic() + wait_s
         progress.label = f"waiting for {id} to catch up"
-        while not _is_voter(body, id) and time.monotonic() < deadline:
+        while not _is_voter(response, id) and time.monotonic() < deadline:
             time.sleep(POLL_INTERVAL_S)
-            body = options.get_cluster(client).json()
+            response = options.get_cluster(client)
     text = f"added {id} as a learner; it becomes a voter once it is running and has caught up"
-    if _is_voter(body, id):
+    if _is_voter(response, id):
         text = f"{id} is now a voting member"
-    output.show({"members": body["members"]}, text, as_json)
-    if wait_s and not _is_voter(body, id):
+    output.show(_members_json(response), text, as_json)
+    if wait_s and not _is_voter(response, id):
         sys.exit(1)
 
 
-def _is_voter(body: Mapping[str, Any], id: str) -> bool:
-    return any(member["id"] == id and member["role"] != "learner" for member in body["members"])
+def _members_json(response: Response) -> decoding.Document:
+    return {"members": decoding.documents(response, "members")}
+
+
+def _is_voter(response: Response, id: str) -> bool:
+    return any(member.id == id and member.role != "learner" for member in decoding.decode(response, Cluster).members)
 
 
 @members.command()
@@ -140,37 +147,41 @@ def update(id: str, raft: str, http: str, as_json: bool, client: Client) -> None
     The member keeps its data and its vote. This needs a quorum. If most nodes have moved, first restart all of them
     with the new --peer list.
     """
-    body = options.write(client, "PUT", path("cluster", "members", id), {"raft": raft, "http": http})
-    output.show({"members": body["members"]}, f"the Raft address of {id} is now {raft}", as_json)
+    response = decoding.write(client, "PUT", path("cluster", "members", id), {"raft": raft, "http": http})
+    output.show(_members_json(response), f"the Raft address of {id} is now {raft}", as_json)
 
 
 def _list_members(as_json: bool, client: Client) -> None:
     response = options.get_cluster(client)
-    body = response.json()
+    body = decoding.decode(response, Cluster)
     with Client([response.server], client.token, client.timeout_s) as node:
-        all_agents = fetch_agents(node, body)
+        listing = fetch_agents(node, body)
     if as_json:
-        output.print_json({"members": body["members"], **({} if all_agents is None else {"agents": all_agents})})
+        document = _members_json(response)
+        if listing:
+            document["agents"] = decoding.documents(listing, "agents")
+        output.print_json(document)
         return
+    all_agents = decoding.decode(listing, Agents).agents if listing else []
     # A frozen node stays connected to the followers, but does not report its lag. An edge knows no lags.
-    lags = {agent["name"]: agent["lag_revisions"] for agent in all_agents or ()}
-    silent = {name for name, lag in lags.items() if lag is None and lags.get(body["node"]) is not None}
+    lags = {agent.name: agent.lag_revisions for agent in all_agents}
+    silent = {name for name, lag in lags.items() if lag is None and lags.get(body.node) is not None}
     rows = [
         (
-            member["id"],
-            member["role"],
+            member.id,
+            member.role,
             _member_liveness(member, silent),
-            member["raft"],
-            member["http"],
-            member["applied"],
+            member.raft,
+            member.http,
+            member.applied,
             last_contact(member),
-            member.get("version"),
-            member.get("level"),
+            member.version,
+            member.level,
         )
-        for member in body["members"]
+        for member in body.members
     ]
     headings = ("MEMBER", "ROLE", "ALIVE", "RAFT", "HTTP", "APPLIED", "LAST CONTACT", "VERSION", "LEVEL")
-    click.echo("\n\n".join([output.table(headings, rows), *edge_table(all_agents, has_leader=bool(body["leader"]))]))
+    click.echo("\n\n".join([output.table(headings, rows), *edge_table(all_agents, has_leader=bool(body.leader))]))
 
 
 @click.command(cls=Command)
@@ -182,15 +193,16 @@ def leader(to: str | None, as_json: bool, client: Client) -> None:
     Exits with 1 if there is no leader.
     """
     if to is None:
-        body = options.get_cluster(client).json()
+        response = options.get_cluster(client)
     else:
-        body = options.write(client, "POST", f"{PATH}/leader", {"to": to})
+        response = decoding.write(client, "POST", f"{PATH}/leader", {"to": to})
+    body = decoding.decode(response, Cluster)
     if as_json:
-        output.print_json({"leader": body["leader"], "term": body["term"]})
-    elif body["leader"]:
-        click.echo(body["leader"])
-    if not body["leader"]:
-        output.fail(f"{body['node']} does not know of a leader (term {body['term']})")
+        output.print_json({"leader": body.leader, "term": body.term})
+    elif body.leader:
+        click.echo(body.leader)
+    if not body.leader:
+        output.fail(f"{body.node} does not know of a leader (term {body.term})")
 
 
 def _only_agent(_context: click.Context, _option: click.Parameter, value: str | None) -> str | None:
@@ -236,66 +248,66 @@ def settings(as_json: bool, client: Client, **values: Any) -> None:
     """Show or change the cluster-wide settings."""
     changes = {name: value for name, value in values.items() if value is not None}
     target = path("settings")
-    body = options.write(client, "PUT", target, changes) if changes else options.read(client, target)
-    output.show(body, output.fields((name, str(value).lower()) for name, value in body.items()), as_json)
+    response = decoding.write(client, "PUT", target, changes) if changes else decoding.get(client, target)
+    shown = decoding.document(response)  # also the settings of a newer server
+    output.show(shown, output.fields((name, str(value).lower()) for name, value in shown.items()), as_json)
     if changes.get("service_addresses"):
-        overlay = options.read_optional(client, path("overlay"))
-        if overlay is not None and not overlay["hosts"]:
+        overlay = decoding.read_optional(client, path("overlay"), OverlayHosts)
+        if overlay is not None and not overlay.hosts:
             output.note("service addresses have no effect until a host has the overlay")
             output.hint("on each container host, run `discovery overlay add`")
 
 
-def fetch_agents(node: Client, cluster: Mapping[str, Any]) -> Sequence[Mapping[str, Any]] | None:
-    """Return the agents, or ``None`` if the server cannot list them."""
+def fetch_agents(node: Client, cluster: Cluster) -> Response | None:
+    """Return the response with the agents, or ``None`` if the server cannot list them."""
     if is_edge_without_leader(cluster):
         return None
-    body = options.read_optional(node, f"{API}agents")
-    return body["agents"] if body else None
+    return decoding.get_optional(node, f"{API}agents")
 
 
-def is_edge_without_leader(cluster: Mapping[str, Any]) -> bool:
+def is_edge_without_leader(cluster: Cluster) -> bool:
     """Return whether a cluster status is that of an edge whose forwarded requests would probably time out."""
-    is_member = any(member["id"] == cluster["node"] for member in cluster["members"])
-    return not (is_member or cluster["leader"])
+    is_member = any(member.id == cluster.node for member in cluster.members)
+    return not (is_member or cluster.leader)
 
 
-def edge_table(agents: Sequence[Mapping[str, Any]] | None, *, has_leader: bool = True) -> list[str]:
+def edge_table(agents: Sequence[AgentView], *, has_leader: bool = True) -> list[str]:
     """Return a table of the edges as a list of one item, or an empty list if there are no edges."""
-    edges = [agent for agent in agents or () if agent["role"] == "edge"]
-    extra = ("locality",) if any(agent.get("locality") for agent in edges) else ()
+    edges = [agent for agent in agents if agent.role == "edge"]
+    has_localities = any(agent.locality for agent in edges)
     rows = [
         (
-            agent["name"],
+            agent.name,
             _liveness(agent, has_leader),
-            agent["address"],
-            agent["lag_revisions"],
+            agent.address,
+            agent.lag_revisions,
             last_contact(agent),
-            agent["version"],
-            *(agent[name] or None for name in extra),
+            agent.version,
+            *([agent.locality or None] if has_localities else []),
         )
         for agent in edges
     ]
-    headings = ("EDGE", "ALIVE", "ADDRESS", "LAG", "LAST CONTACT", "VERSION", *map(str.upper, extra))
+    headings = ("EDGE", "ALIVE", "ADDRESS", "LAG", "LAST CONTACT", "VERSION", *(["LOCALITY"] if has_localities else []))
     return [output.table(headings, rows)] if rows else []
 
 
-def _member_liveness(member: Mapping[str, Any], silent: set[str]) -> str:
-    if not member["alive"]:
+def _member_liveness(member: Member, silent: set[str]) -> str:
+    if not member.alive:
         return "no"
-    return "suspect" if member["id"] in silent else "yes"
+    return "suspect" if member.id in silent else "yes"
 
 
-def _liveness(agent: Mapping[str, Any], has_leader: bool) -> str:
+def _liveness(agent: AgentView, has_leader: bool) -> str:
     """Say whether an edge is alive. Its status is that of its lease, which only a leader can end or renew."""
-    if agent["status"] != "alive":
+    if agent.status != "alive":
         return "no"
     if not has_leader:
         return "unknown"
-    is_silent = (agent["last_contact_ms"] or 0) > SILENCE_MS_MAX
-    return "suspect" if agent.get("suspect") or is_silent else "yes"
+    is_silent = (agent.last_contact_ms or 0) > SILENCE_MS_MAX
+    return "suspect" if agent.suspect or is_silent else "yes"
 
 
-def last_contact(agent: Mapping[str, Any]) -> str | None:
+def last_contact(agent: Member | AgentView) -> str | None:
     """Format the time since a member or an agent was last heard from."""
-    age_ms = agent.get("last_contact_ms")
+    age_ms = agent.last_contact_ms
     return None if age_ms is None else f"{age_ms:g} ms ago"

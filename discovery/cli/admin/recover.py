@@ -103,9 +103,9 @@ def _recover_live(path: Path, copy: Path, dry_run: bool, yes: bool) -> None:
     with output.failing_on(RegistryError, Unreachable):
         survivor = RunningSurvivor(path)
         view = survivor.check()
-        members = ", ".join(member["id"] for member in view["members"])
-        click.echo(output.fields([("node", view["node"]), ("members", members), ("revision", view["revision"])]))
-        if any(member["id"] == view["node"] and member["role"] == "learner" for member in view["members"]):
+        members = ", ".join(member.id for member in view.members)
+        click.echo(output.fields([("node", view.node), ("members", members), ("revision", view.revision)]))
+        if any(member.id == view.node and member.role == "learner" for member in view.members):
             click.echo(NOT_A_VOTER, err=True)
         if dry_run:
             return
@@ -113,7 +113,7 @@ def _recover_live(path: Path, copy: Path, dry_run: bool, yes: bool) -> None:
             _confirm(WARNING, "Recover?")
             survivor.check()  # the quorum may have returned during the question
         survivor.recover(copy)
-    click.echo(f"{view['node']} is now a cluster of one. Its previous data is in {copy}.")
+    click.echo(f"{view.node} is now a cluster of one. Its previous data is in {copy}.")
     click.echo(f"Empty pods of the Helm chart rejoin by themselves.\nOn hosts, {NEXT_STEPS}")
 
 

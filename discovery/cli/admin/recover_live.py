@@ -5,8 +5,11 @@ import os
 import signal
 import time
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
+import msgspec
+
+from discovery.api.schema.responses.cluster import Cluster
 from discovery.base.errors import Conflict, Unavailable
 from discovery.cli.common.local_client import local_client
 from discovery.cli.common.progress import polls
@@ -30,7 +33,7 @@ class RunningSurvivor:
             raise Conflict(f"{path} belongs to an edge; run this on a node")
         self.identity = stored_identity(path)
 
-    def check(self) -> Any:
+    def check(self) -> Cluster:
         """Return the node's view of the cluster. Raises Conflict unless it has data and lacks a leader."""
         node = self.identity.node
         if self.identity.fenced_by:
@@ -39,10 +42,10 @@ class RunningSurvivor:
             )
         for _ in polls(ELECTION_S, POLL_S):
             view = self._view()
-            if not view["history"]:
+            if not view.history:
                 raise Conflict(f"{node} holds no cluster state; recover another node, or restore a backup")
-            if view["leader"]:
-                raise Conflict(f"{node} needs no recovery: its cluster has the leader {view['leader']}")
+            if view.leader:
+                raise Conflict(f"{node} needs no recovery: its cluster has the leader {view.leader}")
         return view
 
     def recover(self, copy: Path) -> None:
@@ -59,12 +62,15 @@ class RunningSurvivor:
         if stored_identity(self._path).cluster == self.identity.cluster:
             raise Unavailable("recovery failed and nothing has changed; the node's log gives the cause")
         with contextlib.suppress(Unavailable, Unreachable):
-            return bool(self._view()["leader"])
+            return bool(self._view().leader)
         return False
 
-    def _view(self) -> Any:
+    def _view(self) -> Cluster:
         with local_client(self._daemon, self._path) as client:
             response = client.get(f"{API}cluster")
         if not response.ok:
             raise Unavailable(format_problem(response))
-        return response.json()
+        try:
+            return msgspec.json.decode(response.body, type=Cluster)
+        except ValueError as error:
+            raise Unavailable(f"cannot read the node's status: {error}; use the command of its version") from None

@@ -6,11 +6,10 @@ from http import HTTPStatus
 from typing import Any, Final
 
 import click
-import msgspec
 
 from discovery.base.credentials.rotation_plan import COMMANDS, NAMES, Credential, Progress, Waiting
 from discovery.base.text import printable
-from discovery.cli.common import options, output
+from discovery.cli.common import decoding, options, output
 from discovery.cli.common.command import Command, Group
 from discovery.client.http import API, Client, Unreachable
 from discovery.client.problem import format_problem
@@ -154,7 +153,7 @@ def _step(client: Client, request: dict[str, Any], *, is_first: bool = False) ->
         reason = str(error).rpartition("\n")[2].strip()
     else:
         if response.status < HTTPStatus.INTERNAL_SERVER_ERROR:
-            return msgspec.json.decode(output.require_success(response).body, type=Progress)
+            return decoding.decode(output.require_success(response), Progress)
         reason = format_problem(response)
     waiting = Waiting("the cluster", f"is unavailable ({reason})", "see `discovery status`")
     return Progress(request["replace"], "begin", (waiting,))

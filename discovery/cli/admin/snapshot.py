@@ -20,11 +20,12 @@ import click
 import msgspec
 from click.core import ParameterSource
 
+from discovery.api.schema.responses.snapshot import Restored
 from discovery.base import limits
 from discovery.base.errors import CorruptData
 from discovery.base.system.atomic_file import publish
 from discovery.base.system.user_files import BLOCK_BYTES, STDIN
-from discovery.cli.common import options, output
+from discovery.cli.common import decoding, options, output
 from discovery.cli.common.command import Group
 from discovery.cli.common.progress import Progress
 from discovery.cli.setup.layout import set_aside
@@ -235,18 +236,18 @@ def _send_once(client: Client, path: str, body: BinaryIO | bytes, size: int) -> 
 
 
 def _print_restored(response: Response, as_json: bool) -> None:
-    body = output.require_success(response, UNKNOWN_HINT if response.may_be_applied else "").json()
-    command = _undo_command(body["undo"]) if body.get("undo") else None
+    output.require_success(response, UNKNOWN_HINT if response.may_be_applied else "")
+    restored = decoding.decode(response, Restored)
+    command = _undo_command(restored.undo)
     if as_json:
-        output.print_json(body | {"undo_command": command})
+        output.print_json(decoding.document(response) | {"undo_command": command})
         return
     click.echo(
-        f"restored revision {body['from']['revision']} of history {body['from']['history']}; "
-        f"the cluster is now at revision {body['revision']} of history {body['history']}"
+        f"restored revision {restored.backup.revision} of history {restored.backup.history}; "
+        f"the cluster is now at revision {restored.revision} of history {restored.history}"
     )
-    output.warn_of_restored_tokens(body.get("tokens_to_review", ()))
-    if command is not None:
-        click.echo(f"To return to the state that this has replaced, run:\n  {command}")
+    output.warn_of_restored_tokens(restored.tokens_to_review)
+    click.echo(f"To return to the state that this has replaced, run:\n  {command}")
 
 
 def _undo_command(history: str) -> str:

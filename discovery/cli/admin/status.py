@@ -11,21 +11,30 @@ import time
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
-from typing import Any, Final, cast
+from typing import Final, cast
 from urllib.parse import urlsplit
 
 import click
 import msgspec
 lazy from prometheus_client.parser import text_string_to_metric_families  # slow to import
 
+from discovery.api.schema.responses.agents import Agents, AgentView
+from discovery.api.schema.responses.cluster import Cluster, Member, Quotas
+from discovery.api.schema.responses.holds import Holds
+from discovery.api.schema.responses.outages import Outages
+from discovery.api.schema.responses.problems import ProblemView
+from discovery.api.schema.responses.projects import ProjectList
+from discovery.api.schema.responses.syncs import Syncs
+from discovery.api.schema.responses.tokens import Tokens, TokenView
 from discovery.base import limits
 from discovery.base.access import host_tokens
 from discovery.base.errors import ConfigError
+from discovery.base.reserved_keys.agents import ClusterSettings
 from discovery.base.retry import server_list
 from discovery.base.system import dns_probe, threads
 from discovery.base.traffic.reach import CONTAINER_ID
 from discovery.cli.admin.cluster import edge_table, fetch_agents, is_edge_without_leader
-from discovery.cli.common import options, output
+from discovery.cli.common import decoding, options, output
 from discovery.cli.common.command import Command
 from discovery.cli.explain import holds, suspects
 from discovery.cli.explain.cluster.diagnosis import diagnose, summarize
@@ -34,7 +43,9 @@ from discovery.cli.explain.obstacles import Fleet
 from discovery.cli.setup.layout import default_layout
 from discovery.cli.setup.resolver.decision import DROP_IN as RESOLVER_DROP_IN
 from discovery.client.http import API, Client, Response, Unreachable
+from discovery.client.instance import Instance
 from discovery.client.protocol import CONNECT_TIMEOUT_S
+lazy from discovery.api.schema.responses.instances import Instances  # only a cluster with containers needs it
 lazy from discovery.base.config.loader import load
 lazy from discovery.cli.setup import containers  # it is slow to load
 lazy from discovery.cli.setup.firewall import check  # they are slow to load
@@ -45,7 +56,6 @@ PATH: Final = f"{API}cluster"
 NODE_TIMEOUT_S: Final = 3.0  # per request, so that a hung node does not delay the report
 HANDSHAKE_TIMEOUT_S: Final = 1.0  # for TCP alone, and only once the edge has given up on the nodes
 CONNECTIONS_PER_MEMBER: Final = 5  # a load balancer that chooses at random then rarely misses one
-OUTAGE_STATES: Final = ("down", "degraded", "drained")
 ROWS_MAX: Final = 20  # services or hosts in the text; --json has more
 INSTANCE_PAGES_MAX: Final = 10
 FIREWALL_REMEDY: Final = "run the firewall commands below; --json has them in firewall_commands"
@@ -98,15 +108,16 @@ def _best_facts(client: Client) -> ClusterFacts:
     configured = client.server_list.configured
     # The members are probed while the other servers are still being asked, so that their timeouts do not add up.
     for response in options.cluster_views(client):
-        cluster = response.json()
+        cluster = decoding.decode(response, Cluster)
         if _is_isolated_edge(cluster, response.server, configured):
-            nodes = [NodeReport(each["id"], each.get("http") or "", "timed out") for each in cluster["members"]]
-            nodes.append(_probe_node(cluster["node"], response.server, token, timeout_s))
-            if (facts := ClusterFacts(cluster, nodes)).cut_off_edge:
+            nodes = [NodeReport(each.id, each.http, "timed out") for each in cluster.members]
+            nodes.append(_probe_node(cluster.node, response.server, token, timeout_s))
+            facts = ClusterFacts(cluster, nodes, responses={"cluster": response})
+            if facts.cut_off_edge:
                 return _with_holds(facts, response.server, token, timeout_s)
         balancer = _balancer(cluster, response.server, configured)
-        facts = _collect_facts(cluster, response.server, token, timeout_s, balancer)
-        if facts.cluster["leader"]:
+        facts = _collect_facts(response, token, timeout_s, balancer)
+        if facts.cluster.leader:
             break
     return _with_refusing_edge(facts, configured[0], token, timeout_s)
 
@@ -119,15 +130,15 @@ def _with_refusing_edge(facts: ClusterFacts, server: str, token: str, timeout_s:
     return msgspec.structs.replace(facts, refusing_edge=report) if report.is_refusing_edge else facts
 
 
-def _is_isolated_edge(cluster: Mapping[str, Any], server: str, configured: Sequence[str]) -> bool:
+def _is_isolated_edge(cluster: Cluster, server: str, configured: Sequence[str]) -> bool:
     """Return whether an edge has lost the nodes, and all other servers are silent to this host too.
 
     An edge behind a slow link reports a lag instead, and the nodes then get their full timeouts.
     """
-    has_lag = any(condition["name"] == "lag" for condition in cluster.get("conditions", ()))
+    has_lag = any(condition.name == "lag" for condition in cluster.conditions)
     if has_lag or not is_edge_without_leader(cluster):
         return False
-    urls = {*configured, *(member.get("http") or "" for member in cluster["members"])} - {server, ""}
+    urls = {*configured, *(member.http for member in cluster.members)} - {server, ""}
     responsive: list[str] = []
 
     def connect(url: str) -> None:
@@ -150,10 +161,10 @@ def _advice_for_this_host(facts: ClusterFacts, client: Client) -> list[Finding]:
         return []
 
     def is_registered(container: str) -> bool:
-        page = options.read_optional(client, f"{API}instances", meta=f"{CONTAINER_ID}={container}", limit=1)
-        return page is None or bool(page["instances"])  # a failed request is no evidence
+        page = decoding.read_optional(client, f"{API}instances", Instances, meta=f"{CONTAINER_ID}={container}", limit=1)
+        return page is None or bool(page.instances)  # a failed request is no evidence
 
-    addresses = {agent["name"]: agent["address"] for agent in facts.agents}
+    addresses = {agent.name: agent.address for agent in facts.agents}
     advice = containers.advice(layout, addresses, is_registered)
     return [Finding(each.kind, host, each.what, each.remedy) for host, each in advice]
 
@@ -175,18 +186,18 @@ def _check_firewall(facts: ClusterFacts) -> tuple[str, list[Blocked]]:
     except ConfigError:  # the daemon reports it at its next start or reload
         return "", []
     hosts = {
-        facts.cluster["node"],
-        *(member["id"] for member in facts.members),
-        *(each["name"] for each in facts.agents),
+        facts.cluster.node,
+        *(member.id for member in facts.members),
+        *(each.name for each in facts.agents),
     }
     if config.id not in hosts:
         return "", []
-    return config.id, check.of_host(config, facts.members, facts.agents)
+    return config.id, check.of_host(config, msgspec.to_builtins(facts.members), msgspec.to_builtins(facts.agents))
 
 
-def _balancer(cluster: Mapping[str, Any], server: str, configured: Sequence[str]) -> str:
+def _balancer(cluster: Cluster, server: str, configured: Sequence[str]) -> str:
     """Return the external URL if this client reaches the nodes through it, or else an empty string."""
-    entries = server_list.entries_of_json(cluster["members"])
+    entries = server_list.entries_of_json(msgspec.to_builtins(cluster.members))
     external = server_list.external_urls(entries)
     if server in external:
         return server
@@ -195,17 +206,18 @@ def _balancer(cluster: Mapping[str, Any], server: str, configured: Sequence[str]
     return next((url for url in configured if url in external), "")
 
 
-def _collect_facts(
-    cluster: Mapping[str, Any], server: str, token: str, timeout_s: float, balancer: str = ""
-) -> ClusterFacts:
-    """Collect the facts from the node at ``server``. If that node has no leader but another does, use the other."""
+def _collect_facts(own: Response, token: str, timeout_s: float, balancer: str = "") -> ClusterFacts:
+    """Collect the facts from the node whose status is ``own``. If it has no leader but another does, use the other."""
+    cluster = decoding.decode(own, Cluster)
+    server = own.server
     nodes = _probe_members(cluster, server, token, timeout_s, balancer)
-    if not cluster["leader"]:
+    if not cluster.leader:
         for report in nodes:
-            if report.cluster.get("leader"):
-                return _collect_facts(report.cluster, report.url, token, timeout_s, balancer)
+            if report.response and report.cluster and report.cluster.leader:
+                return _collect_facts(report.response, token, timeout_s, balancer)
 
-    probed = ClusterFacts(cluster, nodes)
+    responses = {"cluster": own}
+    probed = ClusterFacts(cluster, nodes, responses=responses)
     if probed.cut_off_edge:  # it would forward most of the reads below, and each would time out
         members = [report.url for report in nodes if report.id in probed.leaderless_members]
         if not members:
@@ -213,28 +225,37 @@ def _collect_facts(
         server = members[0]
 
     with Client([server], token, timeout_s) as node:
-        all_agents = fetch_agents(node, cluster) or ()
+        all_agents: list[AgentView] = []
+        if response := fetch_agents(node, cluster):
+            all_agents = decoding.decode(response, Agents).agents
+            responses["agents"] = response
         lists_tokens = all_agents and token and not host_tokens.is_of_edge(token)  # an edge's token may not
-        tokens = _fetch_list(node, "tokens", "?limit=10000") if lists_tokens else ()
-        syncs = _fetch_list(node, "syncs")
-        outages = options.read_optional(node, f"{API}outages")
-        projects = options.read_optional(node, f"{API}projects")
+        tokens = _fetch_tokens(node) if lists_tokens else ()
+        syncs = decoding.read_optional(node, f"{API}syncs", Syncs)
+        outages = None
+        if response := decoding.get_optional(node, f"{API}outages"):
+            outages = decoding.decode(response, Outages)
+            responses["outages"] = response
+        projects = decoding.read_optional(node, f"{API}projects", ProjectList)
         fleet = Fleet(all_agents)
         instances = _fetch_ready_instances(node) if fleet.may_have_obstacles else []
-        settings = options.read_optional(node, f"{API}settings") if fleet.has_private_projects else None
+        settings = (
+            decoding.read_optional(node, f"{API}settings", ClusterSettings) if fleet.has_private_projects else None
+        )
 
-    name_servers = dns_probe.name_servers(_agents_to_query(cluster, all_agents, balancer))
+    name_servers = dns_probe.name_servers(msgspec.to_builtins(_agents_to_query(cluster, all_agents, balancer)))
     facts = ClusterFacts(
         cluster=cluster,
         nodes=nodes,
         agents=all_agents,
         tokens=tokens,
-        syncs=syncs,
+        syncs=syncs.syncs if syncs else (),
         outages=outages,
         instances=instances,
         settings=settings,
         projects=projects,
         dns_failures=dns_probe.failures(name_servers, timeout_s),
+        responses=responses,
     )
     return _with_holds(facts, server, token, timeout_s)
 
@@ -242,54 +263,53 @@ def _collect_facts(
 def _with_holds(facts: ClusterFacts, server: str, token: str, timeout_s: float) -> ClusterFacts:
     """Add the holds, which even a cut-off edge can list."""
     with Client([server], token, timeout_s) as node:
-        return msgspec.structs.replace(facts, holds=options.read_optional(node, f"{API}holds"))
+        response = decoding.get_optional(node, f"{API}holds")
+    if response is None:
+        return facts
+    responses = {**facts.responses, "holds": response}
+    return msgspec.structs.replace(facts, holds=decoding.decode(response, Holds), responses=responses)
 
 
-def _agents_to_query(
-    cluster: Mapping[str, Any], agents: Sequence[Mapping[str, Any]], balancer: str
-) -> list[Mapping[str, Any]]:
+def _agents_to_query(cluster: Cluster, agents: Sequence[AgentView], balancer: str) -> list[AgentView]:
     """Return the agents whose name servers should answer this host."""
-    down = {member["id"] for member in cluster["members"] if not member["alive"]}  # these are reported anyway
-    running = [agent for agent in agents if agent["name"] not in down]
+    down = {member.id for member in cluster.members if not member.alive}  # these are reported anyway
+    running = [agent for agent in agents if agent.name not in down]
     if balancer:  # it passes on the nodes' API, but not their DNS
-        running = [agent for agent in running if agent["role"] != "node"]
+        running = [agent for agent in running if agent.role != "node"]
     # Nodes come first, because a finding names only the first few.
-    return sorted(running, key=lambda agent: agent["role"] != "node")
+    return sorted(running, key=lambda agent: agent.role != "node")
 
 
-def _fetch_ready_instances(node: Client) -> list[Mapping[str, Any]]:
+def _fetch_ready_instances(node: Client) -> list[Instance]:
     """Return the ready instances; of a huge registry, only the first ones."""
-    pages = options.pages(
-        lambda after: options.read_optional(node, f"{API}instances", status="ready", after=after) or {}
+    pages = decoding.pages(
+        lambda after: decoding.read_optional(node, f"{API}instances", Instances, status="ready", after=after)
     )
-    return [each for page in itertools.islice(pages, INSTANCE_PAGES_MAX) for each in page.get("instances", ())]
+    views = [each for page in itertools.islice(pages, INSTANCE_PAGES_MAX) for each in page.instances]
+    return list(map(Instance.from_json, msgspec.to_builtins(views)))
 
 
-def _probe_members(
-    cluster: Mapping[str, Any], server: str, token: str, timeout_s: float, balancer: str
-) -> list[NodeReport]:
+def _probe_members(cluster: Cluster, server: str, token: str, timeout_s: float, balancer: str) -> list[NodeReport]:
     """Probe all members. The node that responded first, possibly an edge, is probed at the URL known to work."""
 
-    def probe(member: Mapping[str, Any]) -> NodeReport:
-        url = server if member["id"] == cluster["node"] else member.get("http") or ""
-        return _probe_node(str(member["id"]), url, token, timeout_s)
+    def probe(member: Member) -> NodeReport:
+        url = server if member.id == cluster.node else member.http
+        return _probe_node(member.id, url, token, timeout_s)
 
     if balancer:
-        reports = _probe_through(balancer, cluster["members"], token, timeout_s)
+        reports = _probe_through(balancer, cluster.members, token, timeout_s)
     else:
         with ThreadPoolExecutor(limits.PEERS_MAX) as pool:
-            reports = list(pool.map(probe, cluster["members"]))
-    if cluster["node"] not in [report.id for report in reports]:
+            reports = list(pool.map(probe, cluster.members))
+    if cluster.node not in [report.id for report in reports]:
         # An edge comes last: if the members have timed out because of a new cut, it has noticed the cut by now.
-        reports.append(probe({"id": cluster["node"]}))
+        reports.append(_probe_node(cluster.node, server, token, timeout_s))
     return reports
 
 
-def _probe_through(
-    balancer: str, members: Sequence[Mapping[str, Any]], token: str, timeout_s: float
-) -> list[NodeReport]:
+def _probe_through(balancer: str, members: Sequence[Member], token: str, timeout_s: float) -> list[NodeReport]:
     """Probe the members through a load balancer, which chooses a node for each connection."""
-    ids = [str(member["id"]) for member in members]
+    ids = [member.id for member in members]
     found: dict[str, NodeReport] = {}
     reason = f"no connection to {balancer} has led to it"
     started = time.monotonic()
@@ -315,15 +335,15 @@ def _probe_node(id: str, url: str, token: str, timeout_s: float) -> NodeReport:
             ready = node.send("GET", "/readyz", failover_on=frozenset())
             response = node.get(PATH)
             metrics = node.get("/metrics?per_service=false")  # those would be thousands of lines to parse
-            cluster = response.json() if response.ok else {}
+            cluster = msgspec.json.decode(response.body, type=Cluster) if response.ok else None
             can_list = not (cluster and is_edge_without_leader(cluster))
             has_quotas = b"discovery_quota_limit" in metrics.body
-            quotas = _fetch_list(node, "quotas") if can_list and has_quotas else ()
-            tokens = _fetch_list(node, "tokens", "?limit=10000") if can_list and TOKENS_DUE.search(metrics.body) else ()
+            quotas = decoding.read_optional(node, f"{API}quotas", Quotas) if can_list and has_quotas else None
+            tokens = _fetch_tokens(node) if can_list and TOKENS_DUE.search(metrics.body) else ()
     except (Unreachable, ValueError) as error:  # ValueError: the server is not a discovery node
         return NodeReport(id, url, str(error).rpartition("\n")[2].strip())
     id = id or ready.headers.get("x-registry-node", "")
-    if cluster.get("node", id) != id and "//127." in url:
+    if cluster and cluster.node != id and "//127." in url:
         return NodeReport(id, url, f"{url} is a loopback address, reachable only on that node's host")
     return NodeReport(
         id,
@@ -333,25 +353,27 @@ def _probe_node(id: str, url: str, token: str, timeout_s: float) -> NodeReport:
         metrics=_parse_metrics(metrics.body.decode(errors="replace")) if metrics.ok else {},
         error_status=next((reply.status for reply in (response, metrics) if not reply.ok), 0),
         now=time.time(),
-        quotas=quotas,
+        quotas=quotas.quotas if quotas else (),
         tokens=tokens,
+        response=response,
     )
 
 
-def _fetch_list(node: Client, name: str, query: str = "") -> Sequence[Mapping[str, Any]]:
-    body = options.read_optional(node, API + name + query)
-    return body[name] if body else ()
+def _fetch_tokens(node: Client) -> Sequence[TokenView]:
+    listing = decoding.read_optional(node, f"{API}tokens", Tokens, limit=10000)
+    return listing.tokens if listing else ()
 
 
 def _readiness_failures(ready: Response) -> tuple[tuple[str, str], ...]:
     if ready.ok:
         return ()
     try:
-        body = ready.json()
-        errors = body.get("errors") or [{"field": "readyz", "rule": body.get("detail") or body.get("title")}]
-        return tuple((str(error["field"]), str(error["rule"])) for error in errors)
-    except ValueError, AttributeError, KeyError, TypeError:
+        problem = msgspec.json.decode(ready.body, type=ProblemView)
+    except ValueError:  # such as the page of a proxy
         return (("readyz", f"HTTP status {ready.status}"),)
+    if not problem.errors:
+        return (("readyz", problem.detail or problem.title),)
+    return tuple((fault.field, fault.rule) for fault in problem.errors)
 
 
 def _parse_metrics(text: str) -> Samples:
@@ -366,9 +388,11 @@ def _parse_metrics(text: str) -> Samples:
 # Output
 
 
-def _to_json(facts: ClusterFacts, findings: Sequence[Finding], firewall_commands: Sequence[str]) -> dict[str, Any]:
+def _to_json(facts: ClusterFacts, findings: Sequence[Finding], firewall_commands: Sequence[str]) -> dict[str, object]:
     """Build the ``--json`` document. ``ready``, ``missing`` and the cluster fields describe the node that responded."""
-    responder = next(node for node in facts.nodes if node.id == facts.cluster["node"])
+    responder = next(node for node in facts.nodes if node.id == facts.cluster.node)
+    # Unlike the decoded responses, these have the fields of a newer server.
+    documents = {name: decoding.document(response) for name, response in facts.responses.items()}
     return {
         "verdict": summarize(facts, findings),
         "healthy": not any(finding.kind == "problem" for finding in findings),
@@ -377,15 +401,15 @@ def _to_json(facts: ClusterFacts, findings: Sequence[Finding], firewall_commands
         "ready": not (responder.readiness_failures or responder.error),
         "missing": [{"field": name, "rule": detail} for name, detail in responder.readiness_failures],
         "backup_age_seconds": _backup_ages(facts),
-        "agents": facts.agents,
+        "agents": documents.get("agents", {}).get("agents", []),
         "failed_hosts": facts.failed_hosts,
         "failed_name_servers": [
             {"host": server.host, "address": server.address, "reason": reason}
             for server, reason in facts.dns_failures.items()
         ],
-        "outages": facts.outages,
-        "holds": facts.holds,
-        **facts.cluster,
+        "outages": documents.get("outages"),
+        "holds": documents.get("holds"),
+        **documents["cluster"],
     }
 
 
@@ -401,12 +425,12 @@ def _format_status(facts: ClusterFacts, findings: Sequence[Finding], firewall_co
 
     cluster = facts.cluster
     pairs = [
-        ("node", cluster["node"]),
-        ("leader", cluster["leader"]),
-        ("term", cluster["term"] or None),  # an edge reports 0 for the term and the level until it reaches a node
-        ("revision", cluster["revision"]),
-        ("history", cluster["history"]),
-        ("level", cluster.get("level") or None),
+        ("node", cluster.node),
+        ("leader", cluster.leader),
+        ("term", cluster.term or None),  # an edge reports 0 for the term and the level until it reaches a node
+        ("revision", cluster.revision),
+        ("history", cluster.history),
+        ("level", cluster.level or None),
         ("backup", _newest_backup(facts)),
     ]
     return "\n\n".join([*parts, output.fields(pairs)])
@@ -420,17 +444,17 @@ def _format_outages(facts: ClusterFacts) -> list[str]:
         remedy = "check its link to the leader, or use --server with another node"
         return [f"services: not checked, because this server did not list them\n-> {remedy}"]
     notes = []
-    if facts.outages.get("is_partial"):
+    if facts.outages.is_partial:
         notes.append("services: only those that this token may read are checked")
-    if not facts.cluster["leader"]:
+    if not facts.cluster.leader:
         notes.append("services: their states may be out of date, because this node has no leader")
-    totals = {state: facts.outages[state] for state in OUTAGE_STATES}
-    shown = facts.outages["services"][:ROWS_MAX]
+    totals = {"down": facts.outages.down, "degraded": facts.outages.degraded, "drained": facts.outages.drained}
+    shown = facts.outages.services[:ROWS_MAX]
     if not shown:
         return notes
-    names = [f"{each['namespace']}/{each['service']}" for each in shown]
+    names = [f"{each.namespace}/{each.service}" for each in shown]
     rows = [
-        (name, each["state"], each["ready"], each.get("suspect"), each["not_ready"], each["lost"])
+        (name, each.state, each.ready, each.suspect, each.not_ready, each.lost)
         for name, each in zip(names, shown, strict=True)
     ]
     summary = ", ".join(f"{total:,} {state}" for state, total in totals.items() if total)
@@ -438,30 +462,30 @@ def _format_outages(facts: ClusterFacts) -> list[str]:
     if more := sum(totals.values()) - len(shown):
         lines.append(f"and {more:,} more; --json and the metrics name the worst {limits.SURVEY_SERVICES_MAX:,}")
     for name, each in zip(names, shown, strict=True):
-        if crashes := each.get("crashes"):
+        if crashes := each.crashes:
             lines.append(output.row([f"{name} is in a crash loop: it has crashed {crashes:,} times in a row"]))
-        if hosts := each.get("maintenance_hosts"):
-            absence = holds.describe_absence(hosts, is_partly=each["state"] != "drained")
+        if hosts := each.maintenance_hosts:
+            absence = holds.describe_absence(hosts, is_partly=each.state != "drained")
             lines.append(output.row([f"{name} {absence}"]))
     lines.append(output.row([f"-> run `discovery explain {names[0]}` for the cause"]))
-    if lost := next((name for name, each in zip(names, shown, strict=True) if each["lost"]), None):
+    if lost := next((name for name, each in zip(names, shown, strict=True) if each.lost), None):
         lines.append(output.row([f"-> if lost instances will not come back, run `discovery service dismiss {lost}`"]))
     return ["\n".join(lines), *notes]
 
 
 def _format_suspects(facts: ClusterFacts) -> list[str]:
-    summary = facts.cluster.get("suspects")
-    if not (summary and summary["instances"]):
+    summary = facts.cluster.suspects
+    if not summary.instances:
         return []
-    shown = summary["instances"]
-    rows = [(output.instance_name(each), suspects.REASONS.get(each["suspect"], each["suspect"])) for each in shown]
-    lines = [f"suspect instances: {summary['count']:,}", output.table(("INSTANCE", "REASON"), rows)]
-    if more := summary["count"] - len(shown):
+    shown = summary.instances
+    rows = [(output.instance_name(each), suspects.REASONS.get(each.suspect, each.suspect)) for each in shown]
+    lines = [f"suspect instances: {summary.count:,}", output.table(("INSTANCE", "REASON"), rows)]
+    if more := summary.count - len(shown):
         lines.append(f"and {more:,} more")
     for mark, remedy in suspects.REMEDIES.items():
-        if first := next((each for each in shown if each["suspect"] == mark), None):
+        if first := next((each for each in shown if each.suspect == mark), None):
             lines.append(output.row([f"-> {output.instance_name(first)}: {remedy}"]))
-    service = f"{shown[0]['namespace']}/{shown[0]['service']}"
+    service = f"{shown[0].namespace}/{shown[0].service}"
     lines.append(output.row([f"-> `discovery explain {service}` shows which of them still get traffic"]))
     return ["\n".join(lines)]
 
@@ -470,12 +494,12 @@ def _format_holds(facts: ClusterFacts) -> list[str]:
     """Format the holds: first those of hosts, and then those without an instance, which no other list shows."""
     if not facts.holds:
         return []
-    hosts = facts.holds["hosts"]
-    instances = sorted(facts.holds["instances"], key=lambda each: each["is_registered"])
-    rows = [(f"host {host['name']}", "maintenance", host["since"]) for host in hosts]
+    hosts = facts.holds.hosts
+    instances = sorted(facts.holds.instances, key=lambda each: each.is_registered)
+    rows = [(f"host {host.name}", "maintenance", host.since) for host in hosts]
     for each in instances:
-        absence = "" if each["is_registered"] else " (not registered)"
-        rows.append((output.instance_name(each) + absence, holds.describe(each), each["since"]))
+        absence = "" if each.is_registered else " (not registered)"
+        rows.append((output.instance_name(each) + absence, holds.describe(each.holds, each.weight), each.since))
     if not rows:
         return []
 
@@ -483,9 +507,9 @@ def _format_holds(facts: ClusterFacts) -> list[str]:
     if len(rows) > ROWS_MAX:
         lines.append(f"and {len(rows) - ROWS_MAX:,} more; --json has all")
     if hosts:
-        command = holds.end_command("host_maintenance", {"host": hosts[0]["name"]})
+        command = holds.end_maintenance_command(hosts[0].name)
     else:
-        command = holds.end_command(instances[0]["holds"][0], instances[0])
+        command = holds.end_command(instances[0].holds[0], instances[0])
     return ["\n".join([*lines, output.row([f"-> to end the hold in the first row, run `{command}`"])])]
 
 
@@ -514,13 +538,14 @@ SERVICE_HEADINGS: Final = ("SERVICE", "STATE", "READY", "SUSPECT", "NOT READY", 
 def _node_table(facts: ClusterFacts) -> list[str]:
     """Format a row for each member. The server that responded may not be one, for example if it is an edge."""
     reports = {node.id: node for node in facts.nodes}
-    rows = [_row(member, reports[member["id"]]) for member in facts.members]
+    rows = [_row(member, reports[member.id]) for member in facts.members]
     return [output.table(HEADINGS, rows)] if rows else []
 
 
-def _row(member: Mapping[str, Any], node: NodeReport) -> tuple[object, ...]:
-    ready = ("?" if member.get("alive") else "down") if node.error else "no" if node.readiness_failures else "yes"
-    return node.id, member.get("role"), ready, node.cluster.get("revision"), member.get("version"), node.url
+def _row(member: Member, node: NodeReport) -> tuple[object, ...]:
+    ready = ("?" if member.alive else "down") if node.error else "no" if node.readiness_failures else "yes"
+    revision = node.cluster.revision if node.cluster else None
+    return node.id, member.role, ready, revision, member.version, node.url
 
 
 def _format_finding(finding: Finding) -> str:

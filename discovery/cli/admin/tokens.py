@@ -3,13 +3,16 @@
 import json
 import os
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from http import HTTPStatus
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import click
 
+from discovery.api.schema.responses.cluster import Cluster
+from discovery.api.schema.responses.tokens import NewToken, RevokedToken, RotatedToken, Tokens, TokenView
+from discovery.api.schema.responses.whoami import Whoami
 from discovery.base import limits, model
 from discovery.base.access import acl, host_tokens, join_token, token_lifecycle
 from discovery.base.errors import InvalidInput, RegistryError
@@ -20,18 +23,19 @@ from discovery.base.syntax import inputs
 from discovery.base.system import user_files
 from discovery.base.validation import name_rules
 from discovery.cli.admin import helm_command
-from discovery.cli.common import options, output, targets
+from discovery.cli.common import decoding, options, output, targets
 from discovery.cli.common.command import Command, Group, as_usage_error, is_given
 from discovery.cli.setup import commands, join_tokens
 from discovery.cli.setup.layout import Layout, default_layout, rewrite
 from discovery.client import http, profile
-from discovery.client.http import API, Client, Response, Unreachable
+from discovery.client.http import API, Client, Response
 from discovery.security import identity
 from discovery.supervisor import upgrade_status
 
 PATH: Final = http.API + "tokens"
 FILE: Final = "operator-token"
 NAME_CHARS_MAX: Final = 63
+_SHOWN_FIELDS: Final = ("token", "name", "allow", "expires")  # of a new token, whether created or rotated
 _DEFAULT_DATA_DIRS: Final = ("discovery-data", "/var/lib/discovery")
 NOT_APPLIED: Final = frozenset({HTTPStatus.SERVICE_UNAVAILABLE})  # the write had no effect
 NO_TOKEN_FILE_HINT: Final = (
@@ -138,15 +142,12 @@ def _local_urls(data_dir: Path) -> list[str]:
 
 def _no_leader_reason(node: Client) -> str:
     """Explain why the cluster has no leader. Return an empty string if it has one or its state is unknown."""
-    try:
-        cluster = node.get(f"{http.API}cluster").json()
-        if cluster["leader"]:
-            return ""
-        state = "the cluster has no leader" if cluster["history"] else "the cluster has not formed yet"
-        unreachable = ", ".join(member["id"] for member in cluster["members"] if not member["alive"])
-        return f"{state}; {cluster['node']} cannot reach {unreachable}" if unreachable else state
-    except Unreachable, ValueError, KeyError, TypeError:
+    cluster = decoding.read_optional(node, f"{API}cluster", Cluster)
+    if cluster is None or cluster.leader:
         return ""
+    state = "the cluster has no leader" if cluster.history else "the cluster has not formed yet"
+    unreachable = ", ".join(member.id for member in cluster.members if not member.alive)
+    return f"{state}; {cluster.node} cannot reach {unreachable}" if unreachable else state
 
 
 @tokens.command()
@@ -189,9 +190,10 @@ def create(
     if secret_file is None:
         _print_token(response, as_json, cluster)
         return
-    token = output.require_success(response).json()
-    del token["token"]  # the caller has the secret, and the output may go to a log
-    output.show(token, f"imported token {token['name']}", as_json)
+    token = decoding.decode(output.require_success(response), NewToken)
+    # The caller has the secret, and the output may go to a log.
+    shown = {field: value for field, value in decoding.document(response).items() if field != "token"}
+    output.show(shown, f"imported token {token.name}", as_json)
 
 
 def _hint_at_consul_names(allow: Sequence[str]) -> None:
@@ -323,11 +325,11 @@ def kubernetes(
             f"For the same one, `discovery tokens rotate {name} --login` prints a new value for sync.token"
         )
         output.require_success(response, hint)
-    body = output.require_success(response).json()
+    body = decoding.decode(output.require_success(response), NewToken)
 
-    token = join_tokens.login_command(invitation, body["token"], body["expires"]).split()[-1]
+    token = join_tokens.login_command(invitation, body.token, body.expires).split()[-1]
     command = helm_command.install(image_values, cluster, imports, exports, token)
-    shown = {"name": name, "allow": body["allow"], "expires": body["expires"], "token": token, "command": command}
+    shown = {"name": name, "allow": body.allow, "expires": body.expires, "token": token, "command": command}
     output.prepare_for_secret()
     output.show(shown, command, as_json)
     if image is None:
@@ -369,14 +371,14 @@ def rotate(name: str, overlap: float, ttl: float | str | None, login: bool, as_j
     _refuse_other_host(client, name.lower())
     cluster = join_tokens.invitation(client) if login else None
     response = _post(client, {"overlap": None, **_ttl(ttl)}, NOT_APPLIED, path)
-    token = output.require_success(response).json()
+    token = decoding.decode(output.require_success(response), RotatedToken)
     _print_token(response, as_json, cluster)
     _update_files(token)
-    if token["is_own"]:
-        client.token = token["token"]
+    if token.is_own:
+        client.token = token.token
     response = client.write("POST", http.path("tokens", name, "retire"), {"overlap": overlap})
     hint = f"the new secret works, but so does the old one; run `discovery tokens extend {name} --overlap TIME`"
-    output.note(_describe(output.require_success(response, hint).json()))
+    output.note(_describe(decoding.decode(output.require_success(response, hint), TokenView)))
 
 
 @tokens.command()
@@ -391,8 +393,8 @@ def extend(name: str, ttl: float | str | None, overlap: float | None, as_json: b
     """
     if not (body := _ttl(ttl) | ({} if overlap is None else {"overlap": overlap})):
         raise click.UsageError("--ttl or --overlap is required, such as --ttl 30d")
-    token = options.write(client, "POST", _action_path(client, name, "extend"), body)
-    output.show(token, _describe(token), as_json)
+    response = decoding.write(client, "POST", _action_path(client, name, "extend"), body)
+    output.show(decoding.document(response), _describe(decoding.decode(response, TokenView)), as_json)
 
 
 def _action_path(client: Client, name: str, action: str) -> str:
@@ -408,14 +410,14 @@ def _ttl(ttl: float | str | None) -> dict[str, object]:
     return {} if ttl is None else {"ttl": None if ttl == "none" else ttl}
 
 
-def _describe(token: Mapping[str, Any]) -> str:
-    expiry = f"expires at {token['expires']}" if token["expires"] else "never expires"
+def _describe(token: TokenView) -> str:
+    expiry = f"expires at {token.expires}" if token.expires else "never expires"
     overlap = _overlap(token)
-    return f"token {token['name']} {expiry}" + (f"; old secrets work {overlap}" if overlap else "")
+    return f"token {token.name} {expiry}" + (f"; old secrets work {overlap}" if overlap else "")
 
 
-def _overlap(token: Mapping[str, Any]) -> str | None:
-    ends = dict.fromkeys(old["expires"] or "the rotation is finished" for old in token.get("old_secrets", ()))
+def _overlap(token: TokenView) -> str | None:
+    ends = dict.fromkeys(old.expires or "the rotation is finished" for old in token.old_secrets)
     return f"until {' and '.join(ends)}" if ends else None
 
 
@@ -432,27 +434,34 @@ def _post(client: Client, body: object, failover_on: frozenset[int], path: str =
 
 def _print_token(response: Response, as_json: bool, cluster: join_token.JoinToken | None = None) -> None:
     """Print a new token. With ``cluster``, print the command that logs in with it."""
-    body = output.require_success(response).json()
-    shown = {name: value for name, value in body.items() if name in ("token", "name", "allow", "expires")}
+    token = decoding.decode(output.require_success(response), NewToken)
+    shown = {field: value for field, value in decoding.document(response).items() if field in _SHOWN_FIELDS}
+    text = token.token
     if cluster is not None:
-        shown["command"] = join_tokens.login_command(cluster, body["token"], body["expires"])
+        text = join_tokens.login_command(cluster, token.token, token.expires)
+        shown["command"] = text
     output.prepare_for_secret()
-    output.show(shown, shown.get("command", body["token"]), as_json)
+    output.show(shown, text, as_json)
 
 
 @tokens.command("list")
 @options.client
 def show(as_json: bool, client: Client) -> None:
     """List the tokens, without their secrets."""
-    body = options.read(client, PATH, limit=10000)
-    table = output.table(("NAME", "ALLOW", "CREATED", "EXPIRES", "OVERLAP", "CREATOR"), map(_row, body["tokens"]))
-    output.show(body, table, as_json)
+    response = _get_tokens(client)
+    rows = map(_row, decoding.decode(response, Tokens).tokens)
+    table = output.table(("NAME", "ALLOW", "CREATED", "EXPIRES", "OVERLAP", "CREATOR"), rows)
+    output.show(decoding.document(response), table, as_json)
 
 
-def _row(token: Mapping[str, Any]) -> tuple[object, ...]:
-    state = token.get("state", "valid")
-    expires = (token["expires"] or "never") + ("" if state == "valid" else f" ({state})")
-    return token["name"], ", ".join(token["allow"]), token["created"], expires, _overlap(token), token.get("creator")
+def _get_tokens(client: Client) -> Response:
+    return decoding.get(client, PATH, limit=10000)
+
+
+def _row(token: TokenView) -> tuple[object, ...]:
+    state = token.state
+    expires = (token.expires or "never") + ("" if state == "valid" else f" ({state})")
+    return token.name, ", ".join(token.allow), token.created, expires, _overlap(token), token.creator
 
 
 @tokens.command()
@@ -471,13 +480,15 @@ def revoke(name: str, as_json: bool, client: Client) -> None:
             name = join_tokens.parse(name).name
         except InvalidInput as error:
             output.fail(error.detail, code=2)
+    revoked: str | None = name
     if _is_name(client, name):
-        output.require_success(client.write("DELETE", http.path("tokens", name)))
+        decoding.write(client, "DELETE", http.path("tokens", name))
     else:
-        name = options.write(client, "POST", f"{API}revocations", {"token": name})["name"]
-        output.note(f"revoked the token {name}" if name else "the token is revoked")
+        response = decoding.write(client, "POST", f"{API}revocations", {"token": name})
+        revoked = decoding.decode(response, RevokedToken).name
+        output.note(f"revoked the token {revoked}" if revoked else "the token is revoked")
     if as_json:
-        output.print_json({"revoked": name})
+        output.print_json({"revoked": revoked})
     note_lasting_identities()
 
 
@@ -493,7 +504,7 @@ def _is_name(client: Client, text: str) -> bool:
     """Return whether a text is certainly no secret. Proxies log the path of a request."""
     if not token_lifecycle.may_be_secret(text):
         return True
-    return any(token["name"] == text.lower() for token in options.read(client, PATH, limit=10000)["tokens"])
+    return any(token.name == text.lower() for token in decoding.decode(_get_tokens(client), Tokens).tokens)
 
 
 def _refuse_other_host(client: Client, name: str) -> None:
@@ -503,12 +514,14 @@ def _refuse_other_host(client: Client, name: str) -> None:
             return
     if not any(host_tokens.is_host_token(name, rules) for rules in (host_tokens.EDGE_RULES, host_tokens.NODE_RULES)):
         return
-    tokens = options.read(client, PATH, limit=10000)["tokens"]
-    if not any(token["name"] == name and host_tokens.is_host_token(name, token["allow"]) for token in tokens):
+    tokens = decoding.decode(_get_tokens(client), Tokens).tokens
+    if not any(token.name == name and host_tokens.is_host_token(name, token.allow) for token in tokens):
         return
     if host_tokens.is_of_edge(name):
         how = "with an operator's token in --token-file"
-    elif any(host_tokens.of_node(member["id"]) == name for member in options.read(client, f"{API}cluster")["members"]):
+    elif any(
+        host_tokens.of_node(member.id) == name for member in decoding.read(client, f"{API}cluster", Cluster).members
+    ):
         how = "as the user who set it up"
     else:  # a person's token
         return
@@ -525,18 +538,18 @@ def _profile_file() -> Path | None:
     return profile.resolve(options.connection_settings().servers, environ=environ).token_file
 
 
-def _update_files(token: Mapping[str, Any]) -> None:
+def _update_files(token: RotatedToken) -> None:
     """Update the files that hold an old secret of a token that was just rotated. Exit with 1 if that fails."""
-    name = token["name"]
+    name = token.name
     own_file = options.connection_settings().token_file
-    files = [own_file] if token["is_own"] and own_file else []
+    files = [own_file] if token.is_own and own_file else []
     if (in_profile := _profile_file()) and _holds(in_profile, name):
         files.append(in_profile)
-    if token["is_own"] and not own_file:
+    if token.is_own and not own_file:
         output.warn(f"${profile.TOKEN_VARIABLE} holds the old secret; set it to the new one before the overlap ends")
     for file in dict.fromkeys(file.resolve() for file in files):
         try:
-            rewrite(file, token["token"] + "\n")
+            rewrite(file, token.token + "\n")
         except OSError as error:
             output.fail(
                 f"cannot write the new secret to {file}: {error.strerror}. The old secret keeps working",
@@ -564,11 +577,12 @@ def whoami(service: str | None, namespace: str, as_json: bool, client: Client) -
     """
     path = http.with_query(http.path("whoami"), {"services": service and str(targets.service(service, namespace))})
     response = client.get(path)
-    body = output.require_success(response).json()
-    rows = [("server", response.server), ("token", body["name"] or output.token_note() or "none sent or checked")]
-    if body["name"]:
-        rows += [("file", options.connection_settings().token_file), ("rules", ", ".join(body["allow"]))]
-        rows += [("expires", body["expires"] or "never")]
-    scopes = {"everything": body["everywhere"], **body["services"]}
+    body = decoding.decode(output.require_success(response), Whoami)
+    token = body.name or output.token_note() or "none sent or checked"
+    rows: list[tuple[str, object]] = [("server", response.server), ("token", token)]
+    if body.name:
+        rows += [("file", options.connection_settings().token_file), ("rules", ", ".join(body.allow))]
+        rows += [("expires", body.expires or "never")]
+    scopes = {"everything": body.everywhere, **body.services}
     rows += [(f"on {scope}", ", ".join(granted) or "no permission") for scope, granted in scopes.items()]
-    output.show(body, output.fields(rows), as_json)
+    output.show(decoding.document(response), output.fields(rows), as_json)

@@ -7,12 +7,14 @@ from http import HTTPStatus
 from typing import Any, Final
 
 import click
+import msgspec
 
 from discovery.base import limits
 from discovery.cli.common import callers, decoding, options, output
 from discovery.cli.common.command import Command
 from discovery.client import http
 from discovery.client.service_names import Service
+lazy from discovery.api.schema.responses.agents import AgentView
 lazy from discovery.api.schema.responses.calls import CallView
 lazy from discovery.api.schema.responses.instances import Instances
 lazy from discovery.base.reserved_keys import openings
@@ -142,7 +144,7 @@ def _needing(
 
 def _about_unknown_names(agents: Sequence[Mapping[str, Any]], names: Sequence[str]) -> Iterator[str]:
     """Yield a warning for each name that no private container has, whether it runs or not."""
-    services = [service for _, service in Fleet(agents).project_services()]
+    services = [service for _, service in Fleet(msgspec.convert(agents, list[AgentView])).project_services()]
     known = {service.namespace for service in services}
     known |= {f"{service.name}.{service.namespace}" for service in services}
     for name in dict.fromkeys(names):

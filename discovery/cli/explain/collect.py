@@ -16,6 +16,7 @@ from urllib.parse import quote
 
 import msgspec
 
+from discovery.api.schema.responses.agents import AgentView
 from discovery.api.schema.responses.syncs import Syncs
 from discovery.base import limits
 from discovery.base.access import mesh
@@ -130,7 +131,7 @@ class Collector:
         if cluster.get("leader"):
             with contextlib.suppress(Unreachable):  # an edge forwards this request, and may just have been cut off
                 facts.agents = self._list(http.path("agents"), "agents")
-        facts.fleet = Fleet(facts.agents)
+        facts.fleet = Fleet(msgspec.convert(facts.agents, list[AgentView]))
 
     def _conditions(self) -> None:
         cluster = self._facts.cluster or {}

@@ -7,6 +7,10 @@ from dataclasses import dataclass
 from http import HTTPStatus
 from typing import Final
 
+import msgspec
+
+from discovery.api.schema.responses.holds import InstanceHolds
+from discovery.api.schema.responses.instances import InstanceView
 from discovery.base import feature_levels, limits
 from discovery.base.access import mesh
 from discovery.base.conditions import OF_CLUSTER
@@ -414,7 +418,7 @@ def _about_maintenance(facts: Facts) -> Iterator[Finding]:
     if not hosts or any("host_maintenance" in each.get("holds", ()) for each in facts.instances):
         return
     message = f"The service {facts.target.path} {holds.describe_absence(hosts, is_partly=not facts.is_away)}."
-    command = holds.end_command("host_maintenance", {"host": hosts[0]})
+    command = holds.end_maintenance_command(hosts[0])
     remedy = f"Once the host and the service run again, run: {command}"
     yield Finding("error" if facts.is_away else "warning", "host_maintenance", message, remedy)
 
@@ -580,7 +584,8 @@ def _about_instances(facts: Facts, reports: list[InstanceReport], resolves: bool
                 continue  # a standby
             remedy = f"Remedy: {copies.ways_out(*names, has_active_copy=instances.has_active(facts))}."
         elif kinds := [kind for kind in instance.get("holds", ()) if kind != "weight"]:
-            remedy = "Run: " + " && ".join(holds.end_command(kind, instance) for kind in kinds)
+            view = msgspec.convert(instance, InstanceView)
+            remedy = "Run: " + " && ".join(holds.end_command(kind, view) for kind in kinds)
         elif cause == "not_ready" and instances.is_tracked(instance):
             remedy = "On a container's host, docker inspect or podman inspect shows why its HEALTHCHECK fails, and "
             remedy += f"{_LOG} why a check label does."
@@ -598,8 +603,10 @@ def _about_holds(facts: Facts) -> Iterator[Finding]:
     hidden = [each for each in named if "weight" in each["holds"] or not each["is_registered"]]
     for each in hidden[:REMOVALS_MAX]:
         subject = f"Instance {each['id']}" if each["is_registered"] else f"Instance {each['id']} is not registered, but"
-        remedy = "To end it: " + "; ".join(holds.end_command(kind, each) for kind in each["holds"])
-        yield Finding("note", "hold", f"{subject} has an operator's hold: {holds.describe(each)}.", remedy)
+        held = msgspec.convert(each, InstanceHolds)
+        remedy = "To end it: " + "; ".join(holds.end_command(kind, held) for kind in held.holds)
+        kinds = holds.describe(held.holds, held.weight)
+        yield Finding("note", "hold", f"{subject} has an operator's hold: {kinds}.", remedy)
 
 
 def _no_record(facts: Facts) -> Finding:

@@ -1,10 +1,12 @@
 """Describe an operator's holds, and the commands that end them. No I/O."""
 
 import shlex
-from collections.abc import Mapping, Sequence
-from typing import Any, Final
+from collections.abc import Sequence
+from typing import Final
 
+from discovery.api.schema.responses.holds import InstanceHolds
 from discovery.base.text import brief
+lazy from discovery.api.schema.responses.instances import InstanceView
 
 _COMMANDS: Final = {
     "drain": "discovery undrain {namespace}/{service}/{id}",
@@ -15,17 +17,25 @@ _COMMANDS: Final = {
 }
 
 
-def end_command(kind: str, instance: Mapping[str, Any]) -> str:
-    """Return what ends a hold of an instance, or of an item of ``/api/v1/holds``."""
-    host = instance.get("host") or instance.get("node")  # a Consul client can give its node any name
-    if not host and kind == "host_drain" and instance.get("addresses"):
-        host = instance["addresses"][0]
-    return _COMMANDS[kind].format_map({**instance, "host": shlex.quote(host or "HOST")})
+def end_command(kind: str, instance: InstanceView | InstanceHolds) -> str:
+    """Return what ends a hold of an instance."""
+    host = instance.host
+    if not host and not isinstance(instance, InstanceHolds):
+        host = instance.node
+    if not host and kind == "host_drain" and instance.addresses:
+        host = instance.addresses[0]
+    quoted = shlex.quote(host or "HOST")  # a Consul client can give its node any name
+    return _COMMANDS[kind].format(namespace=instance.namespace, service=instance.service, id=instance.id, host=quoted)
 
 
-def describe(instance: Mapping[str, Any]) -> str:
-    """Name the holds of an instance, or of an item of ``/api/v1/holds``."""
-    names = (f"weight {instance['weight']}" if kind == "weight" else kind for kind in instance["holds"])
+def end_maintenance_command(host: str) -> str:
+    """Return what ends the maintenance of a host."""
+    return _COMMANDS["host_maintenance"].format(host=shlex.quote(host))
+
+
+def describe(kinds: Sequence[str], weight: int | None = None) -> str:
+    """Name the holds of an instance. ``weight`` is the value of its hold of that kind."""
+    names = (f"weight {weight}" if kind == "weight" else kind for kind in kinds)
     return ", ".join(names).replace("_", " ")
 
 

@@ -6,10 +6,9 @@
 import contextlib
 import ipaddress
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Any, Final, Literal
+from typing import Final, Literal
 
-import msgspec
-
+from discovery.api.schema.responses.agents import AgentView
 from discovery.base.traffic import container_meta, projects, reach
 from discovery.base.traffic.hosts import HostNetwork, Hosts, NetworkedHost
 from discovery.base.traffic.projects import ContainerService
@@ -81,6 +80,7 @@ _DEFAULT_SUBNETS: Final = _FIRST_SUBNETS.union(
     (f"10.89.{number}.0/24" for number in range(256)),
 )
 _SAMPLE_SIZE: Final = 3  # hosts of one kind; the instance's own machine can have a node and an edge
+_UNREPORTED: Final = HostNetwork()
 _Subnet = ipaddress.IPv4Network | ipaddress.IPv6Network
 
 
@@ -94,16 +94,15 @@ class Fleet:
         callers: the live hosts that report their network.
     """
 
-    def __init__(self, agents: Iterable[Mapping[str, Any]] = ()) -> None:
+    def __init__(self, agents: Iterable[AgentView] = ()) -> None:
         self.hosts: Final = Hosts()
         self.callers: Final[list[NetworkedHost]] = []
         self._by_kind: Final[dict[tuple[bool | str, ...], list[NetworkedHost]]] = {}
         self._by_bridge: Final[dict[tuple[_Subnet, bool], list[NetworkedHost]]] = {}
         for agent in agents:
-            network = msgspec.convert(agent.get("network") or {}, HostNetwork)
-            host = NetworkedHost(agent["name"], agent.get("address", ""), network, agent.get("locality") or "")
+            host = NetworkedHost(agent.name, agent.address, agent.network or _UNREPORTED, agent.locality)
             self.hosts.put(host.name, host)
-            if agent.get("network") and agent["status"] == "alive":
+            if host.network != _UNREPORTED and agent.status == "alive":
                 self._add_caller(host)
         self._prefix_lengths: Final = sorted({subnet.prefixlen for subnet, _ in self._by_bridge})
 

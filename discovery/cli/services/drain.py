@@ -379,8 +379,10 @@ def _obstacle(instance: Mapping[str, Any], kind: HoldKind) -> str:
     status = instance["status"]
     remaining = [other for other in STATUS_OF if other in instance.get("holds", ())]
     if remaining:
-        commands = " and ".join(f"`{end_command(other, instance)}`" for other in remaining)
-        return f"still held by {describe({'holds': remaining})}; end that with {commands}"
+        commands = " and ".join(
+            f"`{end_command(other, msgspec.convert(instance, InstanceView))}`" for other in remaining
+        )
+        return f"still held by {describe(remaining)}; end that with {commands}"
     if instance.get("inactive"):
         return "its service has another active host; see `discovery service promote --help`"
     if kind == "weight" or status not in _ENDED_BY:

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 import msgspec
 
+from discovery.api.schema.responses.agents import AgentView
 from discovery.base.access import acl, host_tokens
 from discovery.base.conditions import Condition
 from discovery.base.config.loader import load
@@ -220,7 +221,8 @@ def _effects(daemon: LocalDaemon, current: Containers, changed: Containers, clus
     lines = adoption.effects(running, before, after, cluster.openings)
     has_only_tracked = current.engines and not current.private_projects
     if has_only_tracked and running and daemon.read("settings").get("service_addresses"):
-        others = Fleet(agent for agent in daemon.agents() if agent["name"] != daemon.config.id)
+        agents = msgspec.convert(daemon.agents(), list[AgentView])
+        others = Fleet(agent for agent in agents if agent.name != daemon.config.id)
         lines += adoption.of_service_addresses(others.only_tracking())
     return lines
 

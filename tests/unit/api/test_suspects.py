@@ -3,9 +3,11 @@
 import asyncio
 from functools import partial
 
+import msgspec
 import pytest
 
 from discovery.api.request import candidate_cache, local_reads
+from discovery.api.schema.responses.agents import AgentView
 from discovery.base.command import MarkHost, SetService
 from discovery.base.model import DEFAULTS_SERVICE, Instance, Policy, Port, Service
 from discovery.base.traffic.selection import Position
@@ -145,7 +147,8 @@ async def test_lists_stay_complete_and_show_the_mark(client, registry):
     agents = (await get(client, "/api/v1/agents"))["agents"]
     assert [each.get("suspect") for each in instances] == ["host", None, None, None]
     assert [each["name"] for each in agents if each["suspect"]] == ["h1"]
-    assert [row.split()[1] for row in edge_table(agents)[0].splitlines()] == ["ALIVE", "suspect", "yes", "yes", "yes"]
+    [table] = edge_table(msgspec.convert(agents, list[AgentView]))
+    assert [row.split()[1] for row in table.splitlines()] == ["ALIVE", "suspect", "yes", "yes", "yes"]
     assert await consul(client, "/v1/health/service/web") == ALL
     assert len(await get(client, "/api/v1/sd/prometheus")) == 4
 

@@ -14,6 +14,7 @@ from discovery.cli.root import group
 from discovery.cli.services import kv
 from discovery.cli.services.defaults import default_id
 from discovery.client.http import Client
+from harness.api import cluster_views
 
 INSTANCE: dict[str, Any] = {
     "namespace": "default", "service": "web", "id": "web-0", "addresses": ["10.0.0.7"],
@@ -26,15 +27,12 @@ EVENT = {
     "kind": "expired", "namespace": "default", "service": "web", "id": "web-0", "revision": 43,
     "time": "2026-11-24T12:00:00Z", "actor": "n1", "last_heartbeat": None, "detail": "",
 }  # fmt: skip
-CLUSTER: dict[str, Any] = {
-    "node": "n1", "leader": "n2", "term": 7, "revision": 44, "history": "abc",
-    "members": [
-        {"id": "n1", "raft": "127.0.0.1:8300", "http": "http://127.0.0.1:8500", "role": "follower", "alive": True,
-         "last_contact_ms": None, "applied": 9},
-        {"id": "n2", "raft": "127.0.0.1:8301", "http": None, "role": "leader", "alive": False,
-         "last_contact_ms": 12, "applied": 8},
-    ],
-}  # fmt: skip
+MEMBERS = [
+    cluster_views.member("n1", http="http://127.0.0.1:8500", applied=9),
+    cluster_views.member("n2", raft="127.0.0.1:8301", role="leader", alive=False, last_contact_ms=12, applied=8),
+]
+CLUSTER = cluster_views.as_json(cluster_views.cluster(leader="n2", term=7, revision=44, members=MEMBERS))
+NO_AGENTS = cluster_views.as_json(cluster_views.agents())
 KEY = {"key": "config/a", "value_base64": "MQ==", "revision": 9, "create_revision": 3, "version": 2, "lease": None}
 WEB_0 = "/api/v1/namespaces/default/services/web/instances/web-0"
 
@@ -66,8 +64,8 @@ ROWS: list[tuple[str, str, object, str]] = [
     ("events default/web/web-0", "GET /api/v1/events?namespace=default&service=web&marks=true",
      {"events": [EVENT]}, "expired"),
     ("kv del a", "DELETE /api/v1/kv/a", {"deleted": 1, "revision": 10}, "deleted 1"),
-    ("members list", "GET /api/v1/agents", CLUSTER | {"agents": []}, "n2      leader"),
-    ("members ls", "GET /api/v1/agents", CLUSTER | {"agents": []}, "n2      leader"),
+    ("members list", "GET /api/v1/agents", CLUSTER | NO_AGENTS, "n2      leader"),
+    ("members ls", "GET /api/v1/agents", CLUSTER | NO_AGENTS, "n2      leader"),
     ("heartbeat web web-0", f"PUT {WEB_0}/heartbeat", {"ttl": None, "remaining": None}, "permanent"),
     ("services -n prod", "GET /api/v1/namespaces/prod/services",
      {"services": [{"name": "web", "instances": 3, "ready": 2}], "revision": 4}, "web      3          2"),
@@ -98,7 +96,7 @@ ROWS: list[tuple[str, str, object, str]] = [
     ("kv delete a --prefix --yes", "DELETE /api/v1/kv/a?prefix=true",
      {"deleted": 4, "revision": 10}, "deleted 4"),
     ("kv list", "GET /api/v1/kv/?prefix=true", {"items": [KEY], "revision": 9}, "config/a  1      9         2"),
-    ("members", "GET /api/v1/agents", CLUSTER | {"agents": []}, "n2      leader    no     127.0.0.1:8301  -"),
+    ("members", "GET /api/v1/agents", CLUSTER | NO_AGENTS, "n2      leader    no     127.0.0.1:8301  -"),
     ("members add n1 --raft 10.0.0.1:8300", "POST /api/v1/cluster/members", CLUSTER, "n1 is now a voting member"),
     ("members add n4 --raft 10.0.0.1:8300 --wait 0", "POST /api/v1/cluster/members", CLUSTER, "added n4 as a learner"),
     ("members remove n1", "DELETE /api/v1/cluster/members/n1", {}, "removed n1 from the cluster"),

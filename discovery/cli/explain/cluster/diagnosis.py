@@ -5,9 +5,11 @@ needs action now, and *advice* can wait. A remedy must be usable without the man
 """
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, Final
+from collections.abc import Callable, Iterator, Sequence
+from typing import Final
 
+from discovery.api.schema.responses.cluster import Member
+from discovery.api.schema.responses.outages import Outages
 from discovery.base.conditions import Condition
 from discovery.base.text import counted
 from discovery.cli.explain.cluster import contents, hosts, projects, quorum, security
@@ -32,7 +34,7 @@ def diagnose(facts: ClusterFacts) -> list[Finding]:
     if not facts.bootstrapped:
         return [_not_bootstrapped(facts)]
     # An empty node fails most checks, all for the same reason.
-    empty = {member["id"]: _empty_member(member, facts) for member in facts.empty_members}
+    empty = {member.id: _empty_member(member, facts) for member in facts.empty_members}
     findings = [finding for rule in RULES for finding in rule(facts) if finding.node not in empty]
     findings += empty.values()
     if facts.refusing_edge:
@@ -63,13 +65,13 @@ def summarize(facts: ClusterFacts, findings: Sequence[Finding]) -> str:
     return "; ".join(filter(None, parts))
 
 
-def _count_outages(outages: Mapping[str, Any] | None) -> Counter[str]:
+def _count_outages(outages: Outages | None) -> Counter[str]:
     """Count the services in each state, worst first. The server counts those that are away as drained."""
     if outages is None:
         return Counter()
-    away = sum(1 for each in outages["services"] if each["state"] == "drained" and each.get("maintenance_hosts"))
-    drained = outages["drained"] - away
-    return Counter({"down": outages["down"], _AWAY: away, "degraded": outages["degraded"], "drained": drained})
+    away = sum(1 for each in outages.services if each.state == "drained" and each.maintenance_hosts)
+    drained = outages.drained - away
+    return Counter({"down": outages.down, _AWAY: away, "degraded": outages.degraded, "drained": drained})
 
 
 def _describe_services(count: int, state: str) -> str:
@@ -96,26 +98,26 @@ def _no_reports(node: NodeReport) -> Finding:
     return Finding("problem", "", what, remedy)
 
 
-def _rejoin_remedy(member: Mapping[str, Any]) -> str:
-    id = member["id"]
-    raft = member["raft"]
+def _rejoin_remedy(member: Member) -> str:
+    id = member.id
+    raft = member.raft
     commands = f"on another node, run `discovery members remove {id}`, then `discovery members add {id} --raft {raft}`"
     if is_pod(member):
         return f"with TLS, it rejoins by itself, or the log of its container setup says why. Without TLS, {commands}"
     return f"{commands}. If its host was set up by `init` or `join`, run `discovery join` there as the second step"
 
 
-def _empty_member(member: Mapping[str, Any], facts: ClusterFacts) -> Finding:
+def _empty_member(member: Member, facts: ClusterFacts) -> Finding:
     remedy = _rejoin_remedy(member) if facts.has_leader else "it can be added again only when the cluster has a leader"
-    return Finding("problem", member["id"], _EMPTY, remedy)
+    return Finding("problem", member.id, _EMPTY, remedy)
 
 
 def _peers_with_data(facts: ClusterFacts) -> list[str]:
     """Return the connected peers that belong to a cluster, if the node that gave these facts does not."""
-    empty = {member["id"] for member in facts.empty_members}
-    if facts.cluster["node"] not in empty:
+    empty = {member.id for member in facts.empty_members}
+    if facts.cluster.node not in empty:
         return []
-    return [member["id"] for member in facts.members if member["alive"] and member["id"] not in empty]
+    return [member.id for member in facts.members if member.alive and member.id not in empty]
 
 
 def _awaited_backup(facts: ClusterFacts) -> Condition | None:
@@ -128,14 +130,14 @@ def _not_bootstrapped(facts: ClusterFacts) -> Finding:
     if awaited := _awaited_backup(facts):
         return Finding.of("", awaited)
     if peers := _peers_with_data(facts):
-        [own] = [member for member in facts.members if member["id"] == facts.cluster["node"]]
+        [own] = [member for member in facts.members if member.id == facts.cluster.node]
         remedy = f"{_rejoin_remedy(own)}. That needs a leader, so check `discovery status` on {peers[0]}"
-        return Finding("problem", own["id"], _EMPTY, remedy)
+        return Finding("problem", own.id, _EMPTY, remedy)
     reasons = (text for node in facts.reachable for name, text in node.readiness_failures if name == "bootstrap")
     if reason := next(reasons, ""):
         remedy = "start all nodes; those that have --restore must name the same, intact backup file"
         return Finding("problem", "", f"has not formed yet: {reason}", remedy)
-    missing = ", ".join(str(member["id"]) for member in facts.members if not member["alive"])
+    missing = ", ".join(member.id for member in facts.members if not member.alive)
     remedy = (
         "start all nodes with the same --peer list. "
         "If the cluster already exists, add this node to it with `discovery members add`"
@@ -154,7 +156,7 @@ def _cut_off(edge: NodeReport, facts: ClusterFacts) -> Finding:
     if refusing := [node.id for node in facts.reachable if node.error_status == 401]:
         verb = "refuses" if len(refusing) == 1 else "refuse"
         what += f"; {', '.join(refusing)} {verb} this host's token"
-    rebuild = lost_data.rebuild_remedy(member.get("raft", "") for member in facts.members)
+    rebuild = lost_data.rebuild_remedy(member.raft for member in facts.members)
     remedy = (
         "check its network, see its log, and run `discovery status` on a node "
         "(docs/troubleshooting.md, An edge is cut off). "

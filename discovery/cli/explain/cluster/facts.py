@@ -4,13 +4,23 @@ A node's ``history`` is the id of its sequence of revisions; it is empty until t
 """
 
 from collections.abc import Mapping, Sequence
-from typing import Any, Final, Literal
+from typing import Final, Literal
 
 import msgspec
 
+from discovery.api.schema.responses.agents import AgentView
+from discovery.api.schema.responses.cluster import Cluster, Member, Quota
+from discovery.api.schema.responses.holds import Holds
+from discovery.api.schema.responses.outages import Outages
+from discovery.api.schema.responses.projects import ProjectList
+from discovery.api.schema.responses.syncs import SyncView
+from discovery.api.schema.responses.tokens import TokenView
 from discovery.base.access import join_token
 from discovery.base.conditions import Condition
+from discovery.base.reserved_keys.agents import ClusterSettings
 from discovery.base.traffic.name_servers import NameServer
+from discovery.client.instance import Instance
+from discovery.client.protocol import Response
 from discovery.cluster.registry import lost_data
 
 EDGE_NO_CONTACT: Final = "no contact with a node"  # how an edge says why it is not ready
@@ -26,26 +36,28 @@ class NodeReport(msgspec.Struct, frozen=True):
         url: the URL that was queried; empty if unknown.
         error: why the node did not respond; empty if it did.
         readiness_failures: the name and description of each failed readiness check.
-        cluster: what the node knows about the cluster (``/api/v1/cluster``).
+        cluster: what the node knows about the cluster (``/api/v1/cluster``); ``None`` if it did not say.
         metrics: samples with their labels, by metric name.
         error_status: the HTTP status if the request for ``cluster`` or ``metrics`` failed, otherwise 0.
         now: the local Unix time.
         quotas: usage of each resource (``/api/v1/quotas``).
         tokens: ``/api/v1/tokens``, if one needs attention and the client may list them.
         is_missed: a load balancer has passed all connections to other nodes, which says nothing about this one.
+        response: the source of ``cluster``, which also has the fields that this version does not know.
     """
 
     id: str
     url: str = ""
     error: str = ""
     readiness_failures: tuple[tuple[str, str], ...] = ()
-    cluster: Mapping[str, Any] = {}
+    cluster: Cluster | None = None
     metrics: Samples = {}
     error_status: int = 0
     now: float = 0.0
-    quotas: Sequence[Mapping[str, Any]] = ()
-    tokens: Sequence[Mapping[str, Any]] = ()
+    quotas: Sequence[Quota] = ()
+    tokens: Sequence[TokenView] = ()
     is_missed: bool = False
+    response: Response | None = None
 
     def values(self, name: str) -> list[float]:
         """Return the values of a metric, or an empty list if the node does not export it."""
@@ -54,7 +66,17 @@ class NodeReport(msgspec.Struct, frozen=True):
     @property
     def conditions(self) -> list[Condition]:
         """What does not work on its host."""
-        return conditions_in(self.cluster)
+        return self.cluster.conditions if self.cluster else []
+
+    @property
+    def revision(self) -> int:
+        """Its revision, or 0 if it did not say."""
+        return self.cluster.revision if self.cluster else 0
+
+    @property
+    def history(self) -> str:
+        """Its history, or an empty string if it has none or did not say."""
+        return self.cluster.history if self.cluster else ""
 
     @property
     def removed(self) -> bool:
@@ -66,7 +88,7 @@ class NodeReport(msgspec.Struct, frozen=True):
         """Whether this is an edge that reports a refusal, or is cut off and so cannot verify the client's token."""
         if self.error_status:
             return dict(self.readiness_failures).get("leader", "").startswith(EDGE_NO_CONTACT)
-        return any(each["name"] in lost_data.EDGE_REFUSALS for each in self.cluster.get("conditions", ()))
+        return any(each.name in lost_data.EDGE_REFUSALS for each in self.conditions)
 
 
 class Finding(msgspec.Struct, frozen=True):
@@ -87,11 +109,6 @@ class Finding(msgspec.Struct, frozen=True):
         return cls(condition.kind, host, condition.what, condition.remedy)
 
 
-def conditions_in(report: Mapping[str, Any]) -> list[Condition]:
-    """Return the conditions in a cluster status or in the entry of an agent."""
-    return msgspec.convert(report.get("conditions", ()), list[Condition])
-
-
 class ClusterFacts(msgspec.Struct, frozen=True):
     """The cluster status from one node, every node's report on itself, and the lists that the client may read.
 
@@ -99,29 +116,30 @@ class ClusterFacts(msgspec.Struct, frozen=True):
     instances, and only in a cluster with containers and several hosts.
     """
 
-    cluster: Mapping[str, Any]
+    cluster: Cluster
     nodes: Sequence[NodeReport]
-    agents: Sequence[Mapping[str, Any]] = ()
-    tokens: Sequence[Mapping[str, Any]] = ()
-    syncs: Sequence[Mapping[str, Any]] = ()
-    outages: Mapping[str, Any] | None = None
-    instances: Sequence[Mapping[str, Any]] = ()
-    holds: Mapping[str, Any] | None = None  # the body of /api/v1/holds
-    projects: Mapping[str, Any] | None = None  # the body of /api/v1/projects
+    agents: Sequence[AgentView] = ()
+    tokens: Sequence[TokenView] = ()
+    syncs: Sequence[SyncView] = ()
+    outages: Outages | None = None
+    instances: Sequence[Instance] = ()
+    holds: Holds | None = None
+    projects: ProjectList | None = None
     dns_failures: Mapping[NameServer, str] = {}  # why each name server did not answer this host
-    settings: Mapping[str, Any] | None = None  # those of the cluster, if any host has private projects
+    settings: ClusterSettings | None = None  # those of the cluster, if any host has private projects
     refusing_edge: NodeReport | None = None  # the client's edge, if it does not follow the node that gave these facts
+    responses: Mapping[str, Response] = {}  # the sources of cluster, agents, outages and holds, for --json
 
     @property
     def failed_hosts(self) -> list[str]:
         """The names of the agents that have failed, apart from the edges that are stopped for maintenance."""
-        stopped = (agent for agent in self.agents if agent["status"] != "alive")
-        return [agent["name"] for agent in stopped if not (agent.get("in_maintenance") and agent["role"] == "edge")]
+        stopped = (agent for agent in self.agents if agent.status != "alive")
+        return [agent.name for agent in stopped if not (agent.in_maintenance and agent.role == "edge")]
 
     @property
-    def members(self) -> Sequence[Mapping[str, Any]]:
+    def members(self) -> Sequence[Member]:
         """The members listed in the cluster status."""
-        return self.cluster["members"]  # type: ignore[no-any-return]
+        return self.cluster.members
 
     @property
     def reachable(self) -> Sequence[NodeReport]:
@@ -129,23 +147,23 @@ class ClusterFacts(msgspec.Struct, frozen=True):
         return [node for node in self.nodes if not node.error]
 
     @property
-    def empty_members(self) -> list[Mapping[str, Any]]:
+    def empty_members(self) -> list[Member]:
         """The members that run with an empty data directory, according to any node."""
-        reports = (self.cluster, *(node.cluster for node in self.reachable))
-        ids = {member["id"] for report in reports for member in report.get("members", ()) if member.get("empty")}
-        if self.cluster.get("history"):  # then a member is alive only with its data, whoever else uses its id
-            ids -= {member["id"] for member in self.members if member["alive"]}
-        return [member for member in self.members if member["id"] in ids]
+        reports = (self.cluster, *(node.cluster for node in self.reachable if node.cluster))
+        ids = {member.id for report in reports for member in report.members if member.empty}
+        if self.cluster.history:  # then a member is alive only with its data, whoever else uses its id
+            ids -= {member.id for member in self.members if member.alive}
+        return [member for member in self.members if member.id in ids]
 
     @property
     def bootstrapped(self) -> bool:
         """Whether any node belongs to a cluster."""
-        return any((node.cluster or self.cluster).get("history") for node in self.reachable)
+        return any((node.cluster or self.cluster).history for node in self.reachable)
 
     @property
     def has_leader(self) -> bool:
         """Whether any node knows a leader."""
-        return any((node.cluster or self.cluster).get("leader") for node in self.reachable)
+        return any((node.cluster or self.cluster).leader for node in self.reachable)
 
     @property
     def cut_off_edge(self) -> NodeReport | None:
@@ -153,12 +171,12 @@ class ClusterFacts(msgspec.Struct, frozen=True):
 
         A lagging edge also counts if no node reports a leader, because its backlog may be blocking their responses.
         """
-        members = {member["id"] for member in self.members}
+        members = {member.id for member in self.members}
         for node in self.reachable:
             failures = dict(node.readiness_failures)
             is_blocked = "lag" in failures and node.id not in members and not self.has_leader
             is_cut_off = is_blocked or failures.get("leader", "").startswith(EDGE_NO_CONTACT)
-            if is_cut_off and node.id == self.cluster["node"]:
+            if is_cut_off and node.id == self.cluster.node:
                 return node
         return None
 
@@ -167,9 +185,9 @@ class ClusterFacts(msgspec.Struct, frozen=True):
         """The members that respond and have data, if no node knows a leader."""
         if self.has_leader:
             return []
-        members = {member["id"] for member in self.members}
+        members = {member.id for member in self.members}
         current = (node for node in self.reachable if node.id in members and not node.removed)
-        return [node.id for node in current if node.cluster.get("history")]
+        return [node.id for node in current if node.history]
 
     @property
     def half_reachable(self) -> bool:
@@ -177,6 +195,6 @@ class ClusterFacts(msgspec.Struct, frozen=True):
         return len(self.reachable) * 2 >= len(self.nodes)
 
 
-def is_pod(member: Mapping[str, Any]) -> bool:
+def is_pod(member: Member) -> bool:
     """Return whether a member runs in Kubernetes."""
-    return join_token.is_pod_address(member.get("raft", ""))
+    return join_token.is_pod_address(member.raft)

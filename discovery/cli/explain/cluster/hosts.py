@@ -1,33 +1,32 @@
 """Rules about hosts: their name servers, conditions and edges, and the calls between them. No I/O."""
 
-from collections.abc import Iterator, Mapping
-from typing import Any
+from collections.abc import Iterator
 
+from discovery.api.schema.responses.agents import AgentView
 from discovery.base import conditions
 from discovery.base.text import brief
 from discovery.base.traffic import nat
 from discovery.base.traffic.name_servers import NameServer
 from discovery.cli.explain import obstacles
-from discovery.cli.explain.cluster.facts import ClusterFacts, Finding, conditions_in
+from discovery.cli.explain.cluster.facts import ClusterFacts, Finding
 from discovery.cli.explain.cluster.quorum import LAG_ENTRIES_MAX, is_refused
-from discovery.client.instance import Instance
 
 
 def _behind_nat(facts: ClusterFacts) -> set[str]:
     """Return the hosts that are known to be behind NAT. No firewall is to blame if they cannot be reached."""
-    return {agent["name"] for agent in facts.agents if any(each.name == nat.CONDITION for each in conditions_in(agent))}
+    return {agent.name for agent in facts.agents if any(each.name == nat.CONDITION for each in agent.conditions)}
 
 
 def _silent_through_nat(facts: ClusterFacts) -> set[str]:
     """Return the hosts whose tunnels fail only because they or their peers are behind NAT."""
     hosts = _behind_nat(facts)
-    silent = {agent["name"]: set((agent.get("network") or {}).get("silent_peers", ())) for agent in facts.agents}
+    silent = {agent.name: set(agent.network.silent_peers) for agent in facts.agents if agent.network}
     return hosts | {name for name, peers in silent.items() if peers and peers <= hosts}
 
 
 def check_name_servers(facts: ClusterFacts) -> Iterator[Finding]:
     """Report the name servers that did not answer. On the way to another host, a firewall may be intended."""
-    held = {agent["name"] for agent in facts.agents if agent.get("in_maintenance")}  # may just have been stopped
+    held = {agent.name for agent in facts.agents if agent.in_maintenance}  # may just have been stopped
     behind_nat = _behind_nat(facts)
     by_reason: dict[str, list[NameServer]] = {}
     for server, reason in facts.dns_failures.items():
@@ -49,10 +48,10 @@ def check_name_servers(facts: ClusterFacts) -> Iterator[Finding]:
 
 def check_conditions(facts: ClusterFacts) -> Iterator[Finding]:
     """Yield the conditions of all hosts. A node's own report is newer than the list of agents, and needs no quorum."""
-    by_host = {agent["name"]: conditions_in(agent) for agent in facts.agents if agent["status"] == "alive"}
+    by_host = {agent.name: agent.conditions for agent in facts.agents if agent.status == "alive"}
     for node in facts.reachable:
         known = by_host.get(node.id, [])
-        if "conditions" in node.cluster:  # only the nodes know that a host has a duplicate, or is behind NAT
+        if node.cluster:  # only the nodes know that a host has a duplicate, or is behind NAT
             known = [condition for condition in known if condition.name in ("duplicate_id", nat.CONDITION)]
         by_host[node.id] = known + node.conditions
     is_silence_explained = bool(facts.empty_members) and not facts.has_leader  # the lost hosts are the silent ones
@@ -70,23 +69,23 @@ def check_conditions(facts: ClusterFacts) -> Iterator[Finding]:
 def check_edges(facts: ClusterFacts) -> Iterator[Finding]:
     """Report the edges that are too old, have failed, are awaited or lag."""
     for agent in facts.agents:
-        name = agent["name"]
-        lag = agent["lag_revisions"] or 0
-        if agent.get("in_maintenance") and agent["status"] != "alive":
+        name = agent.name
+        lag = agent.lag_revisions or 0
+        if agent.in_maintenance and agent.status != "alive":
             continue
-        if agent["role"] == "edge" and is_refused(agent, facts):  # its heartbeats still pass, so it may be alive
-            what = f"runs {agent['version']}, which the nodes refuse, so it gets no changes and takes no writes"
+        if agent.role == "edge" and is_refused(agent, facts):  # its heartbeats still pass, so it may be alive
+            what = f"runs {agent.version}, which the nodes refuse, so it gets no changes and takes no writes"
             remedy = (
                 "stop it, install the nodes' version, and start it (docs/upgrade.md, Stop all nodes). "
                 f"If its host is gone, run `discovery members remove {name}`"
             )
             yield Finding("problem", name, what, remedy)
-        elif agent["role"] == "edge" and agent["status"] != "alive":
+        elif agent.role == "edge" and agent.status != "alive":
             cause, remedy = _edge_failure(agent)
             remedy += f". If its host is gone, run `discovery members remove {name}`"
             what = f"{cause}, so the containers and Consul services of its host are out of DNS"
             yield Finding("problem", name, what, remedy)
-        elif agent.get("awaited"):  # it becomes a problem when its lease expires
+        elif agent.awaited:  # it becomes a problem when its lease expires
             what = (
                 "has not contacted the cluster since the restore, so it may serve the earlier state, and the cluster "
                 "may lack the later services, drains and maintenance of its host"
@@ -96,17 +95,17 @@ def check_edges(facts: ClusterFacts) -> Iterator[Finding]:
                 "or run `discovery tokens join --edge`, and the printed command on its host"
             )
             yield Finding("advice", name, what, remedy)
-        elif agent["role"] == "edge" and lag > LAG_ENTRIES_MAX:
+        elif agent.role == "edge" and lag > LAG_ENTRIES_MAX:
             yield Finding("advice", name, f"is {lag} revisions behind", "check the load and the network of its host")
 
 
-def _edge_failure(edge: Mapping[str, Any]) -> tuple[str, str]:
+def _edge_failure(edge: AgentView) -> tuple[str, str]:
     """Return the cause of an edge's failure, and its remedy.
 
     The cluster does not know an edge's ``edge.follow``. It knows which members the edge has contacted, and which had
     joined when the edge last learned the members.
     """
-    if edge.get("contacted_nodes") != [] or edge["earlier_nodes"]:
+    if edge.contacted_nodes or edge.earlier_nodes:
         return (
             "has stopped contacting the cluster",
             "start the edge. If it runs, its log names the cause, such as a bad link, a wrong clock or a revoked token",
@@ -121,9 +120,9 @@ def _edge_failure(edge: Mapping[str, Any]) -> tuple[str, str]:
 def check_suspect_hosts(facts: ClusterFacts) -> Iterator[Finding]:
     """Report suspect hosts as advice. One that stays away fails within seconds, which is a problem."""
     for agent in facts.agents:
-        if agent.get("suspect") and agent["status"] == "alive" and not agent.get("in_maintenance"):
+        if agent.suspect and agent.status == "alive" and not agent.in_maintenance:
             what = "is suspect: its host does not respond, so its instances get no traffic where enough others remain"
-            yield Finding("advice", agent["name"], what, "check its power and network; this ends once it responds")
+            yield Finding("advice", agent.name, what, "check its power and network; this ends once it responds")
 
 
 def check_calls(facts: ClusterFacts) -> Iterator[Finding]:
@@ -141,7 +140,7 @@ def check_calls(facts: ClusterFacts) -> Iterator[Finding]:
         yield Finding("advice", "", what, remedy)
 
     blocked: dict[obstacles.Obstacle, dict[str, str]] = {}  # for each service, a host that cannot call it
-    for instance in map(Instance.from_json, facts.instances):
+    for instance in facts.instances:
         for obstacle, host in fleet.obstacles(instance).items():
             if obstacle == "no_cluster_ports" and not instance.ports:  # a worker, which nobody calls
                 continue
@@ -161,6 +160,6 @@ def check_projects(facts: ClusterFacts) -> Iterator[Finding]:
     fleet = obstacles.Fleet(facts.agents)
     if not fleet.has_private_projects:
         return
-    if facts.settings is not None and not facts.settings.get("service_addresses"):
+    if facts.settings is not None and not facts.settings.service_addresses:
         what = "has private projects without service addresses, so a caller can keep the address of a removed container"
         yield Finding("advice", "", what, "run `discovery settings --service-addresses`")

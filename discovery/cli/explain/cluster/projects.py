@@ -1,9 +1,6 @@
 """Rules about the hosts of Compose projects, and the copies of their services. No I/O."""
 
-from collections.abc import Collection, Iterator, Mapping
-from typing import Any
-
-import msgspec
+from collections.abc import Collection, Iterator
 
 from discovery.api.schema.responses.projects import ServiceHosts
 from discovery.base.text import brief
@@ -14,41 +11,42 @@ from discovery.cli.explain.obstacles import Fleet
 
 def check_copies(facts: ClusterFacts) -> Iterator[Finding]:
     """Report the services that are on several hosts, although nobody has said so."""
-    failed = {agent["name"] for agent in facts.agents if agent["status"] != "alive"}  # those are reported anyway
-    for service in (facts.projects or {}).get("services", ()):
+    failed = {agent.name for agent in facts.agents if agent.status != "alive"}  # those are reported anyway
+    for service in facts.projects.services if facts.projects else ():
         yield from _check_service(service, failed)
 
 
-def _check_service(service: Mapping[str, Any], failed: Collection[str]) -> Iterator[Finding]:
-    name = f"{service['name']}.{service['namespace']}"
-    if service["is_unconfirmed"]:
-        hosts = copies.describe(msgspec.convert(service, ServiceHosts))
-        what = f"sends the calls for {name} to every host that has it, as before the upgrade: {hosts}"
+def _check_service(service: ServiceHosts, failed: Collection[str]) -> Iterator[Finding]:
+    name = f"{service.name}.{service.namespace}"
+    if service.is_unconfirmed:
+        what = (
+            f"sends the calls for {name} to every host that has it, as before the upgrade: {copies.describe(service)}"
+        )
         remedy = (
             f"if they are replicas, run `discovery service set {name} --replicated`; "
             f"if only one has the data, run `discovery service promote {name} --host HOST`"
         )
         yield Finding("problem", "", what, remedy)
 
-    active_host = service["active_host"]
-    is_running = any(copy["role"] == "active" and copy["status"] for copy in service["copies"])
-    for copy in service["copies"]:
-        host = copy["host"]
-        if host in failed or copy["role"] not in ("inactive", "standby"):
+    active_host = service.active_host
+    is_running = any(copy.role == "active" and copy.status for copy in service.copies)
+    for copy in service.copies:
+        host = copy.host
+        if host in failed or copy.role not in ("inactive", "standby"):
             continue
-        remedy = copies.ways_out(service["namespace"], service["name"], host, has_active_copy=is_running)
+        remedy = copies.ways_out(service.namespace, service.name, host, has_active_copy=is_running)
         if not host:
             what = (
                 f"has instances of {name} without a host, which get no calls because {active_host} is its active host"
             )
             yield Finding("problem", "", what, "register them with the name of their host")
         elif not is_running:
-            kind = "a standby" if copy["role"] == "standby" else "an inactive copy"
+            kind = "a standby" if copy.role == "standby" else "an inactive copy"
             what = f"has {kind} of {name}, which gets no calls although none runs on the active host {active_host}"
             yield Finding("problem", host, what, remedy)
-        elif copy["role"] == "inactive":
+        elif copy.role == "inactive":
             state = (
-                "gets no calls, but its own work goes on" if copy["status"] else "is not registered, but hides the name"
+                "gets no calls, but its own work goes on" if copy.status else "is not registered, but hides the name"
             )
             what = f"has an inactive copy of {name}, whose active host is {active_host}. The copy {state}"
             yield Finding("problem", host, what, remedy)
@@ -56,10 +54,10 @@ def _check_service(service: Mapping[str, Any], failed: Collection[str]) -> Itera
 
 def check_apart(facts: ClusterFacts) -> Iterator[Finding]:
     """Report the containers that only have the name of another host's project. That may be intended."""
-    members = {agent["name"] for agent in facts.agents}
-    for project in (facts.projects or {}).get("projects", ()):
-        name, owner = project["name"], project["host"]
-        others = [host for host in project["hosts"] if host != owner]
+    members = {agent.name for agent in facts.agents}
+    for project in facts.projects.projects if facts.projects else ():
+        name, owner = project.name, project.host
+        others = [host for host in project.hosts if host != owner]
         if not (owner and others):
             continue
         what = f"keeps the project {name} for {owner}, so its containers on {brief(others)} are not registered"

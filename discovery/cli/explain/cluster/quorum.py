@@ -1,8 +1,9 @@
 """Rules about the members: whether they have a leader, are reachable and ready, and can lose one more. No I/O."""
 
-from collections.abc import Iterator, Mapping
-from typing import Any, Final
+from collections.abc import Iterator
+from typing import Final
 
+from discovery.api.schema.responses.agents import AgentView
 from discovery.base import conditions, feature_levels
 from discovery.base.conditions import DISK_REMEDY, RENEW_REMEDY
 from discovery.base.text import brief
@@ -51,35 +52,35 @@ def check_floor(facts: ClusterFacts) -> Iterator[Finding]:
     if any(each.name == "old_member" for node in facts.reachable for each in node.conditions):
         return  # a current node has named them
     for member in facts.members:
-        if 0 < (member.get("level") or 0) < feature_levels.FLOOR:  # 0 means that it is not known
+        if 0 < (member.level or 0) < feature_levels.FLOOR:  # 0 means that it is not known
             what = (
                 f"is older than {feature_levels.FLOOR_RELEASE}, so this version can neither check it nor work with it"
             )
-            yield Finding("problem", member["id"], what, feature_levels.REMEDY)
+            yield Finding("problem", member.id, what, feature_levels.REMEDY)
 
 
-def is_refused(edge: Mapping[str, Any], facts: ClusterFacts) -> bool:
+def is_refused(edge: AgentView, facts: ClusterFacts) -> bool:
     """Return whether nodes refuse an edge for its version. Those of the previous release do not."""
-    has_floor = any((member.get("level") or 0) > feature_levels.FLOOR for member in facts.members)
-    return has_floor and feature_levels.is_below_floor(edge.get("version", ""))
+    has_floor = any((member.level or 0) > feature_levels.FLOOR for member in facts.members)
+    return has_floor and feature_levels.is_below_floor(edge.version)
 
 
 def check_addresses(facts: ClusterFacts) -> Iterator[Finding]:
     """Report mismatches as advice: the member is connected, and NAT or a host alias looks the same as a move."""
     for member in facts.members:
-        if advertised := member.get("raft_mismatch"):
-            what = f"advertises the Raft address {advertised}, but the cluster has stored {member['raft']}"
+        if advertised := member.raft_mismatch:
+            what = f"advertises the Raft address {advertised}, but the cluster has stored {member.raft}"
             remedy = (
-                f"if it has moved, run `discovery members update {member['id']} --raft {advertised}` (without a "
+                f"if it has moved, run `discovery members update {member.id} --raft {advertised}` (without a "
                 "leader, restart all nodes with the new --peer list); "
-                f"otherwise start it with --raft-advertise {member['raft']}"
+                f"otherwise start it with --raft-advertise {member.raft}"
             )
-            yield Finding("advice", str(member["id"]), what, remedy)
+            yield Finding("advice", member.id, what, remedy)
 
 
 def check_external_urls(facts: ClusterFacts) -> Iterator[Finding]:
     """Report differences as advice, because they are normal while the nodes restart with a new URL."""
-    urls = {member["id"]: member.get("external_url") or "none" for member in facts.members if member["alive"]}
+    urls = {member.id: member.external_url or "none" for member in facts.members if member.alive}
     if len(set(urls.values())) > 1:
         listed = ", ".join(f"{id} {url}" for id, url in urls.items())
         what = f"has nodes with different external URLs, so some connections to those may fail: {listed}"
@@ -91,8 +92,8 @@ def check_leader(facts: ClusterFacts) -> Iterator[Finding]:
     if not facts.has_leader:
         down = ", ".join(node.id for node in facts.nodes if node.error)
         action = f"start {down}" if down else "check that the nodes reach each other on their Raft ports"
-        empty = [member["id"] for member in facts.empty_members if member["role"] != "learner"]
-        voters = [member for member in facts.members if member["role"] != "learner"]
+        empty = [member.id for member in facts.empty_members if member.role != "learner"]
+        voters = [member for member in facts.members if member.role != "learner"]
         if any(node.removed for node in facts.reachable):  # a recovery on this side could bring back an old state
             remedy = "see the removed or fenced nodes below; the cluster may be running on other nodes"
             yield Finding("problem", "", "has no leader as seen from this host", remedy)
@@ -124,16 +125,16 @@ def _reverted_majority(facts: ClusterFacts) -> list[str]:
 
 def _silent_members(facts: ClusterFacts) -> set[str]:
     """Return the members that do not answer the leader. A frozen one stays connected to the other followers."""
-    leaders = (node.cluster for node in facts.reachable if node.cluster.get("leader") == node.id)
-    members = (member for cluster in leaders for member in cluster.get("members", ()))
-    return {member["id"] for member in members if (member.get("last_contact_ms") or 0) > SILENCE_MS_MAX}
+    leaders = (node.cluster for node in facts.reachable if node.cluster and node.cluster.leader == node.id)
+    members = (member for cluster in leaders for member in cluster.members)
+    return {member.id for member in members if (member.last_contact_ms or 0) > SILENCE_MS_MAX}
 
 
 def check_reachability(facts: ClusterFacts) -> Iterator[Finding]:
     """Report the nodes that did not respond to this host."""
-    alive = {member["id"] for member in facts.members if member["alive"]} - _silent_members(facts)
-    pods = {member["id"] for member in facts.members if is_pod(member)}
-    in_maintenance = {agent["name"] for agent in facts.agents if agent.get("in_maintenance")}
+    alive = {member.id for member in facts.members if member.alive} - _silent_members(facts)
+    pods = {member.id for member in facts.members if is_pod(member)}
+    in_maintenance = {agent.name for agent in facts.agents if agent.in_maintenance}
     for node in facts.nodes:
         is_only_missed_by_balancer = node.is_missed and node.id in alive
         if not node.error or is_only_missed_by_balancer:
@@ -172,13 +173,13 @@ def check_reachability(facts: ClusterFacts) -> Iterator[Finding]:
 
 def check_identities(facts: ClusterFacts) -> Iterator[Finding]:
     """Report the nodes whose URL leads to another node, or whose data is of another cluster."""
-    history = facts.cluster.get("history", "")  # an empty node has none to compare with
+    history = facts.cluster.history  # an empty node has none to compare with
     for node in facts.reachable:
-        responder = node.cluster.get("node", node.id)
+        responder = node.cluster.node if node.cluster else node.id
         if responder != node.id:
             remedy = f"correct --http-advertise on {node.id}"
             yield Finding("problem", node.id, f"advertises {node.url}, but {responder} responds there", remedy)
-        elif history and node.cluster.get("history", "") not in ("", history):
+        elif history and node.history not in ("", history):
             remedy = (
                 "it belongs to another cluster or has not applied a restore yet. If this persists, check its --peer "
                 f"list, or move its data directory aside, {REPLACE_REMEDY.format(id=node.id)}"
@@ -205,8 +206,8 @@ def check_disks(facts: ClusterFacts) -> Iterator[Finding]:
     """Report failing and slow disks."""
     reported = {detail for node in facts.reachable for _, detail in node.readiness_failures}
     for member in facts.members:
-        if (disk_error := member.get("problem")) and disk_error not in reported:
-            yield Finding("problem", str(member["id"]), f"cannot write: {disk_error}", REMEDIES["disk"])
+        if (disk_error := member.problem) and disk_error not in reported:
+            yield Finding("problem", member.id, f"cannot write: {disk_error}", REMEDIES["disk"])
     for node in facts.reachable:
         syncs = sum(node.values("disk_syncs_total"))
         seconds = sum(node.values("disk_sync_seconds_total"))
@@ -226,10 +227,10 @@ def check_stale_dns(facts: ClusterFacts) -> Iterator[Finding]:
 
 def check_cluster_size(facts: ClusterFacts) -> Iterator[Finding]:
     """Report too few, too many or an even number of voters."""
-    voters = [member for member in facts.members if member["role"] != "learner"]
-    alive = sum(bool(member["alive"]) for member in voters)
+    voters = [member for member in facts.members if member.role != "learner"]
+    alive = sum(member.alive for member in voters)
     majority = len(voters) // 2 + 1
-    is_any_down = any(not member["alive"] and member not in facts.empty_members for member in voters)
+    is_any_down = any(not member.alive and member not in facts.empty_members for member in voters)
     if is_any_down and alive == majority and facts.has_leader:
         yield Finding(
             "problem", "", "will lose its quorum if one more node fails", "start or replace the members that are down"
@@ -247,42 +248,40 @@ def check_cluster_size(facts: ClusterFacts) -> Iterator[Finding]:
             "advice", "", what, f"consider reducing them to {VOTERS_RECOMMENDED_MAX}, which tolerate two failures"
         )
     for member in facts.members:
-        if member["role"] == "learner":
+        if member.role == "learner":
             what = "is a learner and does not vote yet"
-            yield Finding("advice", str(member["id"]), what, "start it; it becomes a voter once it has caught up")
+            yield Finding("advice", member.id, what, "start it; it becomes a voter once it has caught up")
 
 
 def check_replication_lag(facts: ClusterFacts) -> Iterator[Finding]:
     """Report the members that are far behind."""
-    newest = max((member.get("applied") or 0 for member in facts.members), default=0)
+    newest = max((member.applied or 0 for member in facts.members), default=0)
     for member in facts.members:
-        lag = newest - (member.get("applied") or newest)
-        if member["alive"] and lag > LAG_ENTRIES_MAX:
+        lag = newest - (member.applied or newest)
+        if member.alive and lag > LAG_ENTRIES_MAX:
             remedy = "it should catch up automatically; if it does not, check its CPU, disk and network"
-            yield Finding("advice", str(member["id"]), f"is {lag:,} entries behind", remedy)
+            yield Finding("advice", member.id, f"is {lag:,} entries behind", remedy)
 
 
 def check_versions(facts: ClusterFacts) -> Iterator[Finding]:
     """Report an unfinished upgrade, unless a member is too old for a rolling one."""
-    levels = {str(member["id"]): int(member.get("level") or 0) for member in facts.members}
+    levels = {member.id: member.level or 0 for member in facts.members}
     if any(0 < level < feature_levels.FLOOR for level in levels.values()):
         return
-    versions = {str(member["id"]): str(member.get("version") or "") for member in facts.members}
+    versions = {member.id: member.version for member in facts.members}
     if len(set(filter(None, versions.values()))) > 1:
         what = "runs several versions: " + ", ".join(f"{id} {version}" for id, version in versions.items() if version)
         remedy = "install the same version everywhere and run `discovery upgrade` on one node at a time"
         yield Finding("advice", "", what, remedy)
     elif version := max(versions.values(), default=""):
-        edges = [agent for agent in facts.agents if agent["role"] == "edge" and agent["status"] == "alive"]
+        edges = [agent for agent in facts.agents if agent.role == "edge" and agent.status == "alive"]
         edges = [edge for edge in edges if not is_refused(edge, facts)]
-        if others := [edge["name"] for edge in edges if edge.get("version", "") not in ("", version)]:
+        if others := [edge.name for edge in edges if edge.version not in ("", version)]:
             what = f"has edges whose version is not that of the nodes ({version}): {brief(others)}"
             yield Finding("advice", "", what, "install that version on their hosts, and run `discovery upgrade` there")
     highest = max(levels.values(), default=0)
-    if facts.cluster.get("level") is not None and facts.cluster["level"] < highest:
+    if facts.cluster.level < highest:
         lagging = ", ".join(id for id, level in levels.items() if level < highest)
         if lagging:
-            what = (
-                f"stays at feature level {facts.cluster['level']} because of {lagging}; others support level {highest}"
-            )
+            what = f"stays at feature level {facts.cluster.level} because of {lagging}; others support level {highest}"
             yield Finding("advice", "", what, "upgrade, start or remove these members")

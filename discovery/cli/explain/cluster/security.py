@@ -1,9 +1,11 @@
 """Rules about certificates, tokens and their rotations. No I/O."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from datetime import datetime
-from typing import Any, Final, Literal
+from operator import itemgetter
+from typing import Final, Literal
 
+from discovery.api.schema.responses.tokens import TokenView
 from discovery.base.access import host_tokens
 from discovery.base.conditions import RENEW_REMEDY
 from discovery.base.credentials import rotation_plan
@@ -21,7 +23,7 @@ TOKENS_SHOWN_MAX: Final = 10
 
 def check_access(facts: ClusterFacts) -> Iterator[Finding]:
     """Report the nodes that this client may not read."""
-    pods = {member["id"] for member in facts.members if is_pod(member)}
+    pods = {member.id for member in facts.members if is_pod(member)}
     for node in facts.reachable:
         if node.error_status:
             what = f"denied access (HTTP {node.error_status}), so its certificates, disk and DNS were not checked"
@@ -74,15 +76,15 @@ def check_tokens(facts: ClusterFacts) -> Iterator[Finding]:
     Each node's list of tokens is read, because a node knows only which secrets its own clients use. Only operators may
     list tokens, so for others the metrics supply the number.
     """
-    nodes = sorted(facts.reachable, key=lambda node: -node.cluster.get("revision", 0))
+    nodes = sorted(facts.reachable, key=lambda node: -node.revision)
     expiring = int(max((count for node in nodes for count in node.values("tokens_expiring")), default=0))
     lists = [node.tokens for node in nodes if node.tokens]
     now = max((node.now for node in nodes), default=0.0)
     tokens = lists[0] if lists else ()
-    due = sorted((token for token in tokens if token.get("state") == "expiring"), key=lambda token: token["expires"])
-    for token in due[:TOKENS_SHOWN_MAX]:
-        name = token["name"]
-        left_s = _left_s(token["expires"], now)
+    due = [(token.name, token.expires) for token in tokens if token.state == "expiring" and token.expires]
+    due.sort(key=itemgetter(1))
+    for name, expires in due[:TOKENS_SHOWN_MAX]:
+        left_s = _left_s(expires, now)
         remedy = f"run `discovery tokens rotate {name}`, or `discovery tokens extend {name} --ttl TIME`"
         yield Finding(
             _urgency(left_s, TOKEN_URGENT_S), "", f"has a token, {name}, that expires in {_time_left(left_s)}", remedy
@@ -96,13 +98,14 @@ def check_tokens(facts: ClusterFacts) -> Iterator[Finding]:
     yield from _old_secrets(lists, now)
 
 
-def _old_secrets(lists: Sequence[Sequence[Mapping[str, Any]]], now: float) -> Iterator[Finding]:
-    secrets = [(token["name"], old) for tokens in lists for token in tokens for old in token.get("old_secrets", ())]
-    unfinished = {name for name, old in secrets if old["expires"] is None}
+def _old_secrets(lists: Sequence[Sequence[TokenView]], now: float) -> Iterator[Finding]:
+    secrets = [(token.name, old) for tokens in lists for token in tokens for old in token.old_secrets]
+    unfinished = {name for name, old in secrets if old.expires is None}
     for name in sorted(unfinished)[:TOKENS_SHOWN_MAX]:
         what = f"has a token, {name}, whose rotation was not finished, so its old secret does not expire"
         yield Finding("advice", "", what, f"run `discovery tokens rotate {name}` again")
-    used = sorted((old["expires"], name) for name, old in secrets if old["last_used"] and name not in unfinished)
+    finished = ((name, old) for name, old in secrets if name not in unfinished)
+    used = sorted((old.expires, name) for name, old in finished if old.expires and old.last_used)
     first_ends = {name: expires for expires, name in reversed(used)}
     for name in sorted(first_ends, key=first_ends.__getitem__)[:TOKENS_SHOWN_MAX]:
         left_s = _left_s(first_ends[name], now)
@@ -129,16 +132,21 @@ def _time_left(seconds: float) -> str:
 def check_token_dates(facts: ClusterFacts) -> Iterator[Finding]:
     """Report the tokens that a wrong clock has dated."""
     now = max((node.now for node in facts.nodes), default=0.0)
-    tokens = (token for token in facts.tokens if token["expires"] and token["expires"] > token["created"])
-    if names := [token["name"] for token in tokens if _left_s(token["created"], now) > TOKEN_EARLY_S_MAX]:
+    if names := [token.name for token in facts.tokens if _is_dated_ahead(token, now)]:
         what = f"has {counted(len(names), 'token')} dated in the future, which may last too long: {', '.join(names)}"
         yield Finding("advice", "", what, "a clock was or is wrong; run `discovery tokens revoke NAME` for each")
 
 
+def _is_dated_ahead(token: TokenView, now: float) -> bool:
+    if token.created is None or token.expires is None:
+        return False
+    return token.expires > token.created and _left_s(token.created, now) > TOKEN_EARLY_S_MAX
+
+
 def check_host_tokens(facts: ClusterFacts) -> Iterator[Finding]:
     """Report the tokens that outlive their hosts."""
-    tokens = {token["name"]: token["allow"] for token in facts.tokens if not token["expires"]}
-    edges = [agent["name"] for agent in facts.agents if agent["role"] == "edge"]
-    if names := host_tokens.orphans(tokens, [member["id"] for member in facts.members], edges):
+    tokens = {token.name: token.allow for token in facts.tokens if not token.expires}
+    edges = [agent.name for agent in facts.agents if agent.role == "edge"]
+    if names := host_tokens.orphans(tokens, [member.id for member in facts.members], edges):
         what = f"has {counted(len(names), 'valid token')} of hosts that are gone: {', '.join(names)}"
         yield Finding("advice", "", what, "run `discovery tokens revoke NAME` for each that is no longer in use")

@@ -8,9 +8,10 @@ import click
 from discovery.base import limits
 from discovery.base.system import user_files
 from discovery.cli.admin.tokens import note_lasting_identities
-from discovery.cli.common import options, output
+from discovery.cli.common import decoding, options, output
 from discovery.cli.common.command import Group, as_usage_error
 from discovery.client import http
+from discovery.integrations.login.responses import Issuers, IssuerView, RemovedIssuer
 
 _public_file = functools.partial(click.option, type=options.UserPath(allow_dash=True), metavar="FILE")
 
@@ -62,12 +63,13 @@ def add(name: str, keys: str | None, keys_ca: str | None, as_json: bool, client:
     if keys_ca is not None:
         body["keys_ca"] = _read_public(keys_ca, "--keys-ca")
 
-    view = options.write(client, "PUT", http.path("issuers", name), body)
-    output.show(view, f"trusted the issuer {view['name']}", as_json)
-    for reason in view.get("ignored_keys", ()):
+    response = decoding.write(client, "PUT", http.path("issuers", name), body)
+    view = decoding.decode(response, IssuerView)
+    output.show(decoding.document(response), f"trusted the issuer {view.name}", as_json)
+    for reason in view.ignored_keys or ():
         output.warn(f"ignoring a key: {reason}")
-    if view["revoked"]:
-        output.warn(f"tokens revoked by this change: {view['revoked']}; restart the Nomad jobs that held them")
+    if view.revoked:
+        output.warn(f"tokens revoked by this change: {view.revoked}; restart the Nomad jobs that held them")
 
 
 def _read_public(file: str, option: str) -> str:
@@ -85,20 +87,20 @@ def _read_public(file: str, option: str) -> str:
 @options.client
 def show(as_json: bool, client: http.Client) -> None:
     """List the trusted issuers."""
-    body = options.read(client, http.path("issuers"))
+    response = decoding.get(client, http.path("issuers"))
     rows = (
         (
-            each["name"],
-            each["issuer"],
-            each["audience"],
-            each["keys_url"] or len(each["key_ids"]),
-            f"{each['ttl']:g}s",
-            ", ".join(each["allow"]),
+            each.name,
+            each.issuer,
+            each.audience,
+            each.keys_url or len(each.key_ids),
+            f"{each.ttl:g}s",
+            ", ".join(each.allow),
         )
-        for each in body["issuers"]
+        for each in decoding.decode(response, Issuers).issuers
     )
     headings = ("NAME", "ISSUER", "AUDIENCE", "KEYS", "TTL", "ALLOW")
-    output.show(body, output.table(headings, rows), as_json)
+    output.show(decoding.document(response), output.table(headings, rows), as_json)
 
 
 @issuers.command()
@@ -106,7 +108,8 @@ def show(as_json: bool, client: http.Client) -> None:
 @options.client
 def remove(name: str, as_json: bool, client: http.Client) -> None:
     """Stop trusting an issuer, and revoke its tokens."""
-    body = options.write(client, "DELETE", http.path("issuers", name))
-    output.show(body, f"removed the issuer {name}; tokens revoked: {body['revoked']}", as_json)
-    if body["revoked"]:
+    response = decoding.write(client, "DELETE", http.path("issuers", name))
+    revoked = decoding.decode(response, RemovedIssuer).revoked
+    output.show(decoding.document(response), f"removed the issuer {name}; tokens revoked: {revoked}", as_json)
+    if revoked:
         note_lasting_identities()

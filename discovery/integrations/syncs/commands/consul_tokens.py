@@ -10,13 +10,14 @@ from typing import TypedDict
 
 import click
 
-from discovery.cli.common import options, output
+from discovery.cli.common import decoding, options, output
 from discovery.cli.common.command import CONNECTION_SECTION, Command
 from discovery.client import http
 from discovery.client.http import Client, Unreachable
 from discovery.client.problem import format_problem
 from discovery.integrations.syncs.commands import common, consul
 from discovery.integrations.syncs.engine.model import SourceUnavailable
+lazy from discovery.api.schema.responses.tokens import Tokens
 lazy from discovery.integrations.syncs.consul.acl_tokens import ConsulToken, TokenReader
 
 
@@ -60,8 +61,8 @@ def consul_tokens(
     """Import Consul ACL tokens with their secrets."""
     if allow and not accessors:
         raise click.UsageError("--allow requires --accessor, so that it does not widen every token")
-    listing = options.read(client, f"{http.API}tokens", limit=10000)
-    existing = {token["name"]: token["allow"] for token in listing["tokens"]}
+    listing = decoding.read(client, f"{http.API}tokens", Tokens, limit=10000)
+    existing = {token.name: token.allow for token in listing.tokens}
     client.close()  # a firewall may drop the idle connection while Consul is read
     with contextlib.closing(consul.connect(source)) as source_client:
         reader = TokenReader(source_client)

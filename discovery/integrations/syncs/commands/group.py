@@ -1,16 +1,19 @@
 """``discovery sync``: the group of the sync commands, and its own commands ``status`` and ``remove``."""
 
 from http import HTTPStatus
-from typing import Any, Final
+from typing import Final
 
 import click
 
+from discovery.api.schema.responses.keys import Deleted, Keys, KeyView
+from discovery.api.schema.responses.leases import LeaseState
+from discovery.api.schema.responses.syncs import Syncs, SyncView
 from discovery.base import limits, model
 from discovery.base.naming import sites
 from discovery.base.reserved_keys import sync_keys
 from discovery.base.syntax import inputs
 from discovery.base.text import printable
-from discovery.cli.common import options, output
+from discovery.cli.common import decoding, options, output
 from discovery.cli.common.command import Group
 from discovery.cli.common.progress import polls
 from discovery.client.http import API, Client
@@ -40,24 +43,22 @@ def sync() -> None:
 @options.client
 def status(as_json: bool, client: Client) -> None:
     """List the syncs, with their states and warnings."""
-    body = options.read(client, f"{API}syncs")
+    response = decoding.get(client, f"{API}syncs")
     if as_json:
-        output.print_json(body)
+        output.print_json(decoding.document(response))
         return
-    rows = [
-        (v["sync"], _state(v), v["replicas"], v["connected"], v["instances"], v["stale_since"], v["reason"] or None)
-        for v in body["syncs"]
-    ]
+    syncs = decoding.decode(response, Syncs).syncs
+    rows = [(v.sync, _state(v), v.replicas, v.connected, v.instances, v.stale_since, v.reason or None) for v in syncs]
     click.echo(output.table(_HEADINGS, rows))
-    for view in body["syncs"]:
-        for text in view.get("warnings", ()):
-            click.echo(printable(f"warning from {view['sync']}: {text}"))
+    for view in syncs:
+        for text in view.warnings:
+            click.echo(printable(f"warning from {view.sync}: {text}"))
 
 
-def _state(view: dict[str, Any]) -> str:
-    if view["stale"]:
+def _state(view: SyncView) -> str:
+    if view.stale:
         return "stale"
-    return "disconnected" if not view["connected"] else "incomplete" if view["reason"] else "current"
+    return "disconnected" if not view.connected else "incomplete" if view.reason else "current"
 
 
 def _parse_sync(ctx: click.Context, param: click.Parameter, value: str) -> tuple[str, str]:
@@ -84,7 +85,7 @@ def remove(sync: tuple[str, str], as_json: bool, client: Client) -> None:
     # A token that may not read these keys has not written any.
     bases = f"{sync_keys.KV_BASES}{name}/"
     response = client.get(f"{API}kv/{bases}?prefix=true&limit=1") if kind == "consul" else None
-    has_bases = response is not None and response.ok and bool(response.json()["items"])
+    has_bases = response is not None and response.ok and bool(decoding.decode(response, Keys).items)
     if not (_keys(client, prefix, limit=1) or has_bases):
         output.fail(f"no sync {kind}/{name}; `discovery sync status` lists them")
     if _is_running(client, prefix):
@@ -92,7 +93,7 @@ def remove(sync: tuple[str, str], as_json: bool, client: Client) -> None:
     removed = 0
     for lease in _leases(client, prefix, sync_keys.LEASE):
         response = client.get(f"{API}leases/{lease}")
-        removed += len(response.json()["instances"]) if response.ok else 0
+        removed += len(decoding.decode(response, LeaseState).instances) if response.ok else 0
         _revoke(client, lease)
     if kind != sync_keys.KUBERNETES:  # the leader needs its claims to remove the settings
         _delete_keys(client, prefix)
@@ -112,18 +113,18 @@ def _is_running(client: Client, prefix: str) -> bool:
     return any(_leases(client, prefix, *parts) for _ in polls(REAPPEAR_S, 0.2))
 
 
-def _keys(client: Client, prefix: str, limit: int = limits.LIST_LIMIT_MAX) -> list[Any]:
-    return list(options.read(client, f"{API}kv/{prefix}", prefix="true", consistency="strong", limit=limit)["items"])
+def _keys(client: Client, prefix: str, limit: int = limits.LIST_LIMIT_MAX) -> list[KeyView]:
+    return decoding.read(client, f"{API}kv/{prefix}", Keys, prefix="true", consistency="strong", limit=limit).items
 
 
 def _delete_keys(client: Client, prefix: str) -> None:
     path = f"{API}kv/{prefix}?prefix=true&limit={limits.LIST_LIMIT_DEFAULT}"
-    while options.write(client, "DELETE", path)["more"]:
+    while decoding.decode(decoding.write(client, "DELETE", path), Deleted).more:
         pass
 
 
 def _leases(client: Client, prefix: str, *parts: str) -> list[str]:
-    return [item["lease"] for part in parts for item in _keys(client, f"{prefix}{part}/") if item["lease"]]
+    return [item.lease for part in parts for item in _keys(client, f"{prefix}{part}/") if item.lease]
 
 
 def _revoke(client: Client, lease: str) -> None:

@@ -21,6 +21,7 @@ from typing import Final, NoReturn
 
 import msgspec
 
+from discovery.api.schema.responses.whoami import Whoami
 from discovery.base.access import join_token
 from discovery.base.access.join_token import JoinToken
 from discovery.base.credentials import client_tls
@@ -29,6 +30,7 @@ from discovery.base.kubernetes.credentials import CredentialError
 from discovery.base.kubernetes.transport import ApiServerError
 from discovery.base.reserved_keys import sync_tokens
 from discovery.base.system import atomic_file, user_files
+from discovery.cli.common import decoding
 from discovery.cli.setup import login
 from discovery.cli.setup.chart.apis import Field
 from discovery.cli.setup.errors import SetupError
@@ -192,7 +194,7 @@ def _log_in(token: JoinToken, cluster: str, path: Path) -> None:
     context = functools.partial(client_tls.context, written.ca_file)
     with Client(written.servers, token.secret, tls_context=context) as client:
         response = client.get(f"{API}whoami")
-    allowed = sync_tokens.clusters(response.json()["allow"]) if response.ok else []
+    allowed = sync_tokens.clusters(decoding.decode(response, Whoami).allow) if response.ok else []
     if allowed and cluster not in allowed:
         raise SetupError(
             f"the token {token.name} is for the Kubernetes cluster {allowed[0]}, not {cluster}",

@@ -13,6 +13,7 @@ from urllib.parse import quote
 
 import msgspec
 
+from discovery.api.schema.responses.syncs import Syncs
 from discovery.base.reserved_keys import catalog_names
 from discovery.client.http import Client
 from discovery.client.problem import format_problem
@@ -27,19 +28,7 @@ POLL_INTERVAL_S: Final = 0.2
 _HANDOVER_CHECK: Final = "_handover"  # on a released instance, until the sync has written it
 _ANY_SERVICE: Final = "consul-handover-probe"  # only a token that may read all services may read this one
 _ACL_REMEDY: Final = "use a token with the rules in docs/integrations/consul/sync.md"
-
-
-class _Sync(msgspec.Struct):
-    sync: str
-    replicas: int
-    stale: bool
-
-
-class _Syncs(msgspec.Struct):
-    syncs: list[_Sync]
-
-
-_SYNCS: Final = msgspec.json.Decoder(_Syncs)
+_SYNCS: Final = msgspec.json.Decoder(Syncs)
 _SERVICES: Final = msgspec.json.Decoder(dict[str, Service])
 _CHECKS: Final = msgspec.json.Decoder(dict[str, Check])
 _ANY: Final = msgspec.json.Decoder()

@@ -5,40 +5,49 @@ import json
 import pytest
 
 from discovery.base.access import host_tokens
-from discovery.base.feature_levels import LEVEL
 from discovery.cli.explain.cluster.diagnosis import diagnose
 from discovery.cli.explain.cluster.facts import ClusterFacts, NodeReport
+from harness.api import cluster_views as views
 
-MEMBER = {
-    "id": "n1",
-    "role": "leader",
-    "alive": True,
-    "raft": "127.0.0.1:8300",
-    "http": "",
-    "applied": 9,
-    "level": LEVEL,
-}
-CLUSTER = {"node": "n1", "leader": "n1", "term": 1, "revision": 9, "history": "h", "level": LEVEL, "members": [MEMBER]}
+MEMBER = views.member("n1", role="leader", applied=9)
+STATUS = views.cluster(revision=9, members=[MEMBER])
+CLUSTER = views.as_json(STATUS)
 
 
-def agent(name, role="edge", status="alive", lag=0):
+def agent(name, role="edge", status="alive", lag=0, **more):
     fields = {"address": "10.0.0.4", "version": "0.12.0", "last_contact_ms": 700}
-    return {"name": name, "role": role, "status": status, "lag_revisions": lag, **fields}
+    return views.agent(name, role=role, status=status, lag_revisions=lag, **fields, **more)
+
+
+def listing(agents):
+    return views.as_json(views.agents(*agents))
 
 
 AGENTS = [agent("n1", "node"), agent("web-1", lag=3), agent("web-2", status="failed", lag=None)]
-NO_OUTAGES = (200, {"syncs": []}), (200, {"services": [], "down": 0, "degraded": 0, "drained": 0}), (404, {})
+NO_OUTAGES = (200, views.as_json(views.syncs())), (200, views.as_json(views.outages())), (404, {})
 
 
 def test_members_lists_edges_with_their_lag(cli, server):
-    server.respond_with((200, CLUSTER), (200, {"agents": AGENTS}))
+    server.respond_with((200, CLUSTER), (200, listing(AGENTS)))
     assert cli("members").stdout.partition("\n\n")[2].splitlines() == [
         "EDGE   ALIVE  ADDRESS   LAG  LAST CONTACT  VERSION",
         "web-1  yes    10.0.0.4  3    700 ms ago    0.12.0",
         "web-2  no     10.0.0.4  -    700 ms ago    0.12.0",
     ]
-    server.respond_with((200, CLUSTER), (200, {"agents": AGENTS}))
-    assert json.loads(cli("members", "--json").stdout) == {"members": [MEMBER], "agents": AGENTS}
+    server.respond_with((200, CLUSTER), (200, listing(AGENTS)))
+    assert json.loads(cli("members", "--json").stdout) == views.as_json({"members": [MEMBER], "agents": AGENTS})
+
+
+def test_members_passes_on_the_fields_and_the_roles_of_a_newer_server(cli, server):
+    member = views.as_json(MEMBER) | {"role": "witness", "rack": "r1"}
+    edge = views.as_json(agent("web-1", status="leaving")) | {"rack": "r2"}
+    responses = (200, CLUSTER | {"members": [member]}), (200, listing([]) | {"agents": [edge]})
+
+    server.respond_with(*responses)
+    assert "n1      witness  yes" in cli("members").stdout
+
+    server.respond_with(*responses)
+    assert json.loads(cli("members", "--json").stdout) == {"members": [member], "agents": [edge]}
 
 
 def test_members_works_if_the_agents_cannot_be_listed(cli, server):
@@ -64,7 +73,7 @@ def test_members_remove_also_removes_an_edge(cli, server, response, code, text):
 
 def test_status_lists_edges(cli, server):
     probe = (200, {}), (200, CLUSTER), (200, b"")
-    server.respond_with((200, CLUSTER), *probe, (200, {"agents": AGENTS}), *NO_OUTAGES)
+    server.respond_with((200, CLUSTER), *probe, (200, listing(AGENTS)), *NO_OUTAGES)
     result = cli("status")
     assert result.exit_code == 1, result.output
     assert "web-1  yes    10.0.0.4  3" in result.stdout
@@ -76,16 +85,16 @@ def test_status_lists_the_tokens_of_hosts_that_are_gone(cli, server, monkeypatch
     monkeypatch.setenv("DISCOVERY_TOKEN", "operator-n1.secret")
     rules = dict.fromkeys(("operator-n1", "operator-n9"), host_tokens.NODE_RULES)
     rules |= dict.fromkeys(("joined-edge-web-1", "joined-edge-web-9"), host_tokens.EDGE_RULES)
-    tokens = [{"name": name, "allow": allow, "expires": None} for name, allow in rules.items()]
+    tokens = views.tokens(*(views.token(name, allow=allow) for name, allow in rules.items()))
     probe = (200, {}), (200, CLUSTER), (200, b"")
-    server.respond_with((200, CLUSTER), *probe, (200, {"agents": AGENTS[:2]}), (200, {"tokens": tokens}), *NO_OUTAGES)
+    server.respond_with((200, CLUSTER), *probe, (200, listing(AGENTS[:2])), (200, views.as_json(tokens)), *NO_OUTAGES)
     result = cli("status")
     assert result.exit_code == 0, result.output
     assert "2 valid tokens of hosts that are gone: joined-edge-web-9, operator-n9" in result.stdout
 
 
 def test_failed_edge_is_a_problem_and_a_lagging_one_is_advice():
-    view = ClusterFacts(CLUSTER, [NodeReport("n1", cluster=CLUSTER)], [*AGENTS, agent("web-3", lag=5_000)])
+    view = ClusterFacts(STATUS, [NodeReport("n1", cluster=STATUS)], [*AGENTS, agent("web-3", lag=5_000)])
     findings = [(finding.kind, finding.node) for finding in diagnose(view) if finding.node.startswith("web")]
     assert findings == [("problem", "web-2"), ("advice", "web-3")]
 
@@ -99,8 +108,8 @@ def test_failed_edge_is_a_problem_and_a_lagging_one_is_advice():
     ],
 )
 def test_cause_of_a_failed_edge(contacted, earlier, cause):
-    edge = agent("e", status="failed") | {"contacted_nodes": contacted, "earlier_nodes": earlier}
-    view = ClusterFacts(CLUSTER, [NodeReport("n1", cluster=CLUSTER)], [edge])
+    edge = agent("e", status="failed", contacted_nodes=contacted, earlier_nodes=earlier)
+    view = ClusterFacts(STATUS, [NodeReport("n1", cluster=STATUS)], [edge])
     assert [finding.what[: len(cause)] for finding in diagnose(view) if finding.node == "e"] == [cause]
 
 

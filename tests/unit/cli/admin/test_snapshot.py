@@ -10,14 +10,16 @@ from typing import Any
 
 import pytest
 
+from discovery.api.schema.responses.snapshot import Restored, RestoredBackup
 from discovery.base import limits
 from discovery.base.command import Meta, Put, StartHistory, encode
 from discovery.cli.admin.snapshot import save
 from discovery.cluster.store import Store
 from discovery.cluster.store.snapshot import backup
+from harness.api import cluster_views as views
 
 Cli = Any
-RESTORED = {"revision": 10 + 2**30, "history": "h2", "undo": "h0", "from": {"revision": 10, "history": "h1"}}
+RESTORED = views.as_json(Restored(10 + 2**30, "h2", "h0", RestoredBackup(10, "h1", "zone", {}), tokens_to_review=[]))
 
 
 @pytest.fixture(scope="module")

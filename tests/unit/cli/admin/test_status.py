@@ -10,10 +10,14 @@ from typing import Any
 import pytest
 from click.testing import CliRunner, Result
 
-from discovery.base.feature_levels import LEVEL, REMEDY
+from discovery.api.schema.responses.holds import Holds
+from discovery.api.schema.responses.problems import Fault, ProblemView
+from discovery.base.conditions import Condition
+from discovery.base.feature_levels import REMEDY
 from discovery.base.traffic import marks
 from discovery.cli.admin import status
 from discovery.cli.root import group
+from harness.api import cluster_views as views
 from harness.fakes import http_server
 
 METRICS = b"""# TYPE discovery_dns_stale gauge
@@ -27,23 +31,14 @@ Cli = Callable[..., Result]
 def cluster_status(server: http_server.Server, second_server: http_server.Server) -> dict[str, Any]:
     """Return the cluster status that both fake nodes report. The third node is down."""
     urls = {"n1": "http://127.0.0.1:2", "n2": second_server.url, "n3": "http://127.0.0.1:1"}
-    members = [
-        {
-            "id": id,
-            "http": url,
-            "raft": "127.0.0.1:8300",
-            "role": "follower",
-            "alive": id != "n3",
-            "applied": 9,
-            "version": "1",
-            "level": LEVEL,
-        }
-        for id, url in urls.items()
-    ]
-    return {
-        "node": "n1", "leader": "n2", "term": 7, "revision": 44, "history": "abc", "level": LEVEL, "members": members,
-        "conditions": [{"name": "upstream", "what": "gets no response", "remedy": "check it", "kind": "advice"}],
-    }  # fmt: skip
+    members = [views.member(id, http=url, alive=id != "n3", applied=9, version="1") for id, url in urls.items()]
+    upstream = Condition("upstream", "gets no response", "check it", "advice")
+    return views.as_json(views.cluster(leader="n2", term=7, revision=44, members=members, conditions=[upstream]))
+
+
+def not_ready(check: str, reason: str) -> dict[str, Any]:
+    """Return the body of a failed ``/readyz``."""
+    return views.as_json(ProblemView("about:blank", "Unavailable", 503, "not ready", [Fault(check, reason, None)]))
 
 
 def queue_probe(server: http_server.Server, cluster_status: dict[str, Any], *ready: Any, first: bool = False) -> None:
@@ -60,8 +55,7 @@ def test_status_probes_every_node_and_prints_remedies(
     cli: Cli, server: http_server.Server, second_server: http_server.Server, cluster_status: dict[str, Any]
 ) -> None:
     queue_probe(server, cluster_status, first=True)
-    errors = [{"field": "dns_workers", "rule": "worker 1 is behind"}]
-    queue_probe(second_server, cluster_status | {"node": "n2"}, 503, {"detail": "not ready", "errors": errors})
+    queue_probe(second_server, cluster_status | {"node": "n2"}, 503, not_ready("dns_workers", "worker 1 is behind"))
     result = cli("status")
     assert result.exit_code == 1, result.output
     assert "n1    follower  yes    44" in result.stdout
@@ -102,12 +96,30 @@ def test_status_json_has_the_findings_and_the_cluster(
     assert (report["ready"], report["missing"], report["leader"]) == (True, [], "n1")
 
 
+def test_status_json_passes_on_the_fields_of_a_newer_server(cli, server, cluster_status):
+    new = {"rack": "r1"}
+    alone = cluster_status | {"leader": "n1", "members": [cluster_status["members"][0] | new]} | new
+    agent = views.as_json(views.agent("n1", role="node")) | new
+    outages = views.as_json(views.outages(views.outage("shop", "cart", state="flapping"))) | new
+    holds = views.as_json(Holds([], [], is_supported=True)) | new
+    probe = [(200, alone), (200, {}), (200, alone), (200, METRICS)]
+    agents = views.as_json(views.agents()) | {"agents": [agent]}
+    server.respond_with(*probe, (200, agents), UNLISTED, (200, outages), UNLISTED, (200, holds))
+
+    report = json.loads(cli("status", "--json").stdout)
+
+    assert report.items() >= alone.items()
+    assert report["agents"] == [agent]
+    assert report["outages"] == outages
+    assert report["holds"] == holds
+
+
 @pytest.mark.parametrize("ready", [True, False])
 def test_status_checks_an_edge_but_does_not_list_it_as_a_node(
     cli: Cli, server: http_server.Server, second_server: http_server.Server, cluster_status: dict[str, Any], ready: bool
 ) -> None:
     edge_view = cluster_status | {"node": "e1", "members": cluster_status["members"][1:2]}
-    problem = {"detail": "not ready", "errors": [{"field": "nodes", "rule": "it follows none"}]}
+    problem = not_ready("nodes", "it follows none")
     queue_probe(second_server, cluster_status | {"node": "n2"})
     queue_probe(server, edge_view, *((200, {}) if ready else (503, problem)), first=True)
     result = cli("status", "--json")
@@ -137,7 +149,10 @@ def test_view_of_a_partitioned_node_is_not_used(
     del cluster_status["members"][2]
     members = [member | {"alive": member["id"] == "n1", "http": ""} for member in cluster_status["members"]]
     queue_probe(server, cluster_status | {"leader": None, "members": members}, first=True)
-    queue_probe(second_server, cluster_status | {"node": "n2"}, first=True)
+    if command == ("members",):
+        second_server.respond_with((200, cluster_status | {"node": "n2"}), UNLISTED)
+    else:
+        queue_probe(second_server, cluster_status | {"node": "n2"}, first=True)
     both = {"DISCOVERY_SERVER": f"{server.url},{second_server.url}"}
     result = CliRunner().invoke(group, list(command), env=both)
     assert "n2" in result.stdout
@@ -155,19 +170,11 @@ def test_status_lists_down_services_and_failing_syncs_without_failing(
     cli: Cli, server: http_server.Server, cluster_status: dict[str, Any]
 ) -> None:
     alone = cluster_status | {"leader": "n1", "members": cluster_status["members"][:1]}
-    sync = {"sync": "consul/old", "stale": False, "connected": 1, "reason": "cannot write web"}
-    cart = {
-        "namespace": "shop",
-        "service": "cart",
-        "state": "down",
-        "ready": 0,
-        "not_ready": 0,
-        "lost": 2,
-        "crashes": 8,
-    }
+    sync = views.sync("consul/old", reason="cannot write web")
+    cart = views.outage("shop", "cart", lost=2, crashes=8)
     date = {"Date": formatdate()}
     probe = [(200, alone), (200, {}, date), (200, alone), (200, METRICS)]
-    lists = [{"agents": []}, {"syncs": [sync]}, {"services": [cart], "down": 1, "degraded": 3, "drained": 1}]
+    lists = views.as_json([views.agents(), views.syncs(sync), views.outages(cart, down=1, degraded=3, drained=1)])
     server.respond_with(*probe, *((200, body) for body in lists), UNLISTED)
     result = cli("status")
     assert result.exit_code == 0, result.output
@@ -176,7 +183,7 @@ def test_status_lists_down_services_and_failing_syncs_without_failing(
     assert verdict.startswith("1 service is down, 3 services are degraded, 1 service is drained; the cluster itself")
     assert "healthy" not in result.stdout
     assert services.startswith("services: 1 down, 3 degraded, 1 drained\n")
-    assert "shop/cart  down   0      -        0          2\nand 4 more" in result.stdout
+    assert "shop/cart  down   0      0        0          2\nand 4 more" in result.stdout
     assert "shop/cart is in a crash loop: it has crashed 8 times" in result.stdout
     assert "`discovery explain shop/cart`" in result.stdout
     assert "`discovery service dismiss shop/cart`" in result.stdout
@@ -186,13 +193,14 @@ def test_status_lists_down_services_and_failing_syncs_without_failing(
     ("outages", "line"),
     [
         ((404, {}), "services: not checked, because"),
-        ((200, {"services": [], "down": 0, "degraded": 0, "drained": 0, "is_partial": True}), "this token may read"),
+        ((200, views.as_json(views.outages(is_partial=True))), "this token may read"),
     ],
 )
 def test_status_says_what_it_cannot_check(cli, server, cluster_status, outages, line):
     alone = cluster_status | {"leader": "n1", "members": cluster_status["members"][:1]}
     probe = [(200, alone), (200, {}, {"Date": formatdate()}), (200, alone), (200, METRICS)]
-    server.respond_with(*probe, (200, {"agents": []}), (200, {"syncs": []}), outages, UNLISTED)
+    lists = views.as_json([views.agents(), views.syncs()])
+    server.respond_with(*probe, *((200, body) for body in lists), outages, UNLISTED)
 
     assert line in cli("status").stdout
 
@@ -220,10 +228,9 @@ def test_suspect_instances_are_listed_and_keep_the_exit_code(cli, server, cluste
 
 def test_service_that_is_away_with_its_host_is_named(cli, server, cluster_status):
     alone = cluster_status | {"leader": "n1", "members": cluster_status["members"][:1]}
-    counts = {"ready": 0, "suspect": 0, "not_ready": 0, "lost": 0}
-    db = {"namespace": "default", "service": "db", "state": "drained", "maintenance_hosts": ["w1"], **counts}
+    db = views.outage("default", "db", state="drained", maintenance_hosts=["w1"])
     probe = [(200, alone), (200, {}), (200, alone), (200, METRICS)]
-    lists = [{"agents": []}, {"syncs": []}, {"services": [db], "down": 0, "degraded": 0, "drained": 1}]
+    lists = views.as_json([views.agents(), views.syncs(), views.outages(db, drained=1)])
     server.respond_with(*probe, *((200, body) for body in lists), UNLISTED)
 
     result = cli("status")
@@ -247,9 +254,9 @@ def queue_cut_off_edge(
 ) -> None:
     members = [cluster_status["members"][0] | {"http": node_url}]
     edge = cluster_status | {"node": "e1", "leader": None, "members": members}
-    not_ready = {"errors": [{"field": "leader", "rule": "no contact with a node that has a leader for 9 s"}]}
-    probe = [(503, not_ready), (200, edge), (200, b"discovery_quota_limit 1\n")]
-    server.respond_with((200, edge | fields), *probe, (200, {"hosts": [], "instances": []}))
+    problem = not_ready("leader", "no contact with a node that has a leader for 9 s")
+    probe = [(503, problem), (200, edge), (200, b"discovery_quota_limit 1\n")]
+    server.respond_with((200, edge | fields), *probe, (200, views.as_json(Holds([], [], is_supported=True))))
 
 
 @pytest.mark.parametrize("is_silent", [True, False])
@@ -277,7 +284,9 @@ def test_edge_that_restarted_during_a_cut_shows_no_term_level_or_nodes(cli, serv
     assert list(status.HEADINGS) not in lines
 
 
-@pytest.mark.parametrize(("conditions", "probed"), [([], ["e1"]), ([{"name": "lag"}], ["n1", "e1"])])
+@pytest.mark.parametrize(
+    ("conditions", "probed"), [([], ["e1"]), ([Condition("lag", "is behind", "wait")], ["n1", "e1"])]
+)
 def test_silent_nodes_get_their_full_timeout_only_behind_a_slow_link(
     cli, server, cluster_status, silent_url, monkeypatch, conditions, probed
 ):
@@ -286,7 +295,7 @@ def test_silent_nodes_get_their_full_timeout_only_behind_a_slow_link(
     monkeypatch.setattr(status, "_probe_node", lambda id, *rest: ids.append(id) or probe_node(id, *rest))
     monkeypatch.setattr(status, "HANDSHAKE_TIMEOUT_S", 0.1)
     monkeypatch.setattr("discovery.client.http.CONNECT_TIMEOUT_S", 0.5)
-    queue_cut_off_edge(server, cluster_status, silent_url, conditions=conditions)
+    queue_cut_off_edge(server, cluster_status, silent_url, conditions=views.as_json(conditions))
 
     cli("status")
 

@@ -8,6 +8,7 @@ from click.testing import CliRunner, Result
 
 from discovery.cli.root import group
 from discovery.supervisor import upgrade_status
+from harness.api import cluster_views as views
 from harness.fakes import http_server
 
 
@@ -19,7 +20,7 @@ def test_create_hides_the_token_file_from_other_users(
     mode: int,
     after: int,
 ) -> None:
-    server.respond_with((201, {"token": "web.secret"}))
+    server.respond_with((201, views.as_json(views.new_token("web.secret"))))
     file = tmp_path / "web.token"
     file.touch()
     file.chmod(mode)
@@ -34,7 +35,7 @@ def test_bootstrap_prefers_the_local_token_to_the_environment(server: http_serve
     """The token in the environment may be revoked or belong to a previous cluster."""
     (tmp_path / "operator-token").write_text("own.secret")
     (tmp_path / "old").write_text("old.secret")
-    server.respond_with((201, {"token": "new.secret"}))
+    server.respond_with((201, views.as_json(views.new_token("new.secret"))))
     line = ["tokens", "bootstrap", "--data-dir", str(tmp_path), "--server", server.url]
     result = CliRunner().invoke(group, line, env={"DISCOVERY_TOKEN_FILE": str(tmp_path / "old")})
     assert result.stdout == "new.secret\n"
@@ -54,14 +55,14 @@ def data_dir(tmp_path: Path) -> Path:
 
 def test_bootstrap_uses_its_own_node_instead_of_the_environment(server, second_server, data_dir, monkeypatch) -> None:
     monkeypatch.setattr(upgrade_status, "find", lambda _: upgrade_status.Daemon(1, data_dir, 2, second_server.url))
-    second_server.respond_with((201, {"token": "new.secret"}))
+    second_server.respond_with((201, views.as_json(views.new_token("new.secret"))))
     assert bootstrap(data_dir, server).stdout == "new.secret\n"
     assert server.requests == []
 
 
 def test_bootstrap_tries_each_server_if_its_node_process_is_not_visible(server, second_server, data_dir) -> None:
     server.respond_with((401, {"detail": "unknown token"}))
-    second_server.respond_with((201, {"token": "new.secret"}))
+    second_server.respond_with((201, views.as_json(views.new_token("new.secret"))))
     assert bootstrap(data_dir, server, second_server).stdout == "new.secret\n"
     result = bootstrap(data_dir, server)
     assert result.exit_code == 1
@@ -69,8 +70,8 @@ def test_bootstrap_tries_each_server_if_its_node_process_is_not_visible(server, 
 
 
 def test_bootstrap_names_the_unreachable_members_of_an_unformed_cluster(server, data_dir) -> None:
-    members = [{"id": id, "alive": id == "n2"} for id in ("n1", "n2", "n3")]
-    cluster = {"node": "n2", "leader": None, "history": "", "members": members}
+    members = [views.member(id, alive=id == "n2") for id in ("n1", "n2", "n3")]
+    cluster = views.as_json(views.cluster(node="n2", leader=None, history="", members=members))
     server.respond_with((409, {"detail": "feature level"}), (200, cluster))
     result = bootstrap(data_dir, server)
     assert result.exit_code == 1
@@ -78,7 +79,7 @@ def test_bootstrap_names_the_unreachable_members_of_an_unformed_cluster(server, 
 
 
 def test_bootstrap_prints_the_server_error_if_there_is_a_leader(server, data_dir) -> None:
-    server.respond_with((409, {"detail": "the token exists"}), (200, {"leader": "n1"}))
+    server.respond_with((409, {"detail": "the token exists"}), (200, views.as_json(views.cluster())))
     assert "the token exists (409" in bootstrap(data_dir, server).stderr
 
 
@@ -94,7 +95,7 @@ def test_bootstrap_accepts_an_empty_token_file_in_the_environment(server, data_d
     """The shell empties the file first in ``discovery tokens bootstrap > $DISCOVERY_TOKEN_FILE``."""
     (data_dir / "empty").touch()
     monkeypatch.setenv("DISCOVERY_TOKEN_FILE", str(data_dir / "empty"))
-    server.respond_with((201, {"token": "new.secret"}))
+    server.respond_with((201, views.as_json(views.new_token("new.secret"))))
     result = bootstrap(data_dir, server)
     assert (result.stdout, result.stderr) == ("new.secret\n", "")
 
@@ -108,6 +109,6 @@ def test_revoke_says_how_long_mesh_identities_last(cli, server) -> None:
 
 @pytest.mark.parametrize(("scope", "hints"), [("default/my_db", True), ("default/web", False), ("shop/my_db", False)])
 def test_create_names_the_rule_that_a_consul_client_needs(cli, server, scope, hints) -> None:
-    server.respond_with((201, {"token": "db.secret"}))
+    server.respond_with((201, views.as_json(views.new_token("db.secret"))))
     result = cli("tokens", "create", "db", "--allow", f"register:{scope}")
     assert (f"register:{scope} as consul" in result.stderr) == hints

@@ -6,52 +6,43 @@ from typing import Any
 import msgspec
 import pytest
 
+from discovery.api.schema.responses.cluster import Member, Process, Quota
 from discovery.base import conditions, feature_levels
+from discovery.base.conditions import Condition
 from discovery.base.traffic import nat
+from discovery.base.traffic.hosts import HostNetwork
 from discovery.base.traffic.name_servers import NameServer
 from discovery.cli.explain.cluster.diagnosis import diagnose, summarize
 from discovery.cli.explain.cluster.facts import ClusterFacts, Finding, NodeReport
 from discovery.cli.explain.cluster.quorum import RECOVER_REMEDY, REMEDIES
 from discovery.cluster.registry import lost_data
+from harness.api import cluster_views as views
 
 NOW = 1_800_000_000.0
 DAY_S = 86_400.0
 
 
-def member(id: str, **more: Any) -> dict[str, Any]:
-    defaults = {
-        "role": "leader" if id == "n1" else "follower",
-        "alive": True,
-        "applied": 5_000,
-        "level": feature_levels.LEVEL,
-        "version": "1",
-    }
-    return {"id": id, "problem": None, **defaults, **more}
+def member(id: str, **more: Any) -> Member:
+    defaults = {"role": "leader" if id == "n1" else "follower", "applied": 5_000, "version": "1"}
+    return views.member(id, **defaults | more)
 
 
 def node(id: str, cluster: dict[str, Any] | None = None, **more: Any) -> NodeReport:
-    status = {"node": id, "leader": "n1", "history": "abc", "processes": [], **(cluster or {})}
+    fields = {"node": id, "processes": [], **(cluster or {})}
     metrics = more.get("metrics", {}).items()
     samples = ((name.removeprefix("discovery_"), *sample) for name, each in metrics for sample in each)
-    children = ((child["name"], child["starts"], child["held"]) for child in status["processes"])
+    children = ((child.name, child.starts, child.held) for child in fields["processes"])
     raised = [*conditions.of_metrics(samples), *conditions.of_processes(children)]  # as the server derives them
-    status.setdefault("conditions", msgspec.to_builtins(raised))
-    return msgspec.structs.replace(NodeReport(id, f"http://{id}:8500", cluster=status, now=NOW), **more)
+    fields.setdefault("conditions", raised)
+    report = NodeReport(id, f"http://{id}:8500", cluster=views.cluster(**fields), now=NOW)
+    return msgspec.structs.replace(report, **more)
 
 
-def facts_with(*members: dict[str, Any], cluster: dict[str, Any] | None = None, **others: NodeReport) -> ClusterFacts:
+def facts_with(*members: Member, cluster: dict[str, Any] | None = None, **others: NodeReport) -> ClusterFacts:
     """Return the facts of three healthy nodes, except for the given overrides."""
-    by_id = {entry["id"]: entry for entry in (member("n1"), member("n2"), member("n3"))} | {
-        entry["id"]: entry for entry in members
-    }
-    defaults = {
-        "node": "n1",
-        "leader": "n1",
-        "history": "abc",
-        "level": feature_levels.LEVEL,
-        "members": list(by_id.values()),
-    }
-    return ClusterFacts(defaults | (cluster or {}), [others.get(id, node(id)) for id in by_id])
+    by_id = {entry.id: entry for entry in (member("n1"), member("n2"), member("n3"), *members)}
+    fields = {"members": list(by_id.values()), **(cluster or {})}
+    return ClusterFacts(views.cluster(**fields), [others.get(id, node(id)) for id in by_id])
 
 
 def metric(name: str, value: float, **labels: str) -> dict[str, Any]:
@@ -64,37 +55,37 @@ def synced(times: int, seconds: float) -> NodeReport:
 
 
 def with_quota(used: int, token_used: int = 0) -> ClusterFacts:
-    quota = {"resource": "keys", "used": used, "limit": 100, "token": "a", "token_used": token_used, "token_limit": 50}
+    quota = Quota("keys", used=used, limit=100, token="a", token_used=token_used, token_limit=50)
     return facts_with(n1=node("n1", quotas=[quota]), n2=node("n2", quotas=[quota]))
 
 
 def test_stopped_sync_of_the_chart_is_reported():
-    token = {"name": "chart-sync", "allow": ["operate:*", "register:key:sync/kubernetes/*"], "expires": None}
+    token = views.token("chart-sync", allow=["operate:*", "register:key:sync/kubernetes/*"])
     stopped = msgspec.structs.replace(facts_with(), tokens=[token])
     [finding] = diagnose(stopped)
     assert "sync.enabled=false" in finding.remedy
 
-    sync = {"sync": "kubernetes/blue", "stale": False, "reason": "", "connected": True}
+    sync = views.sync("kubernetes/blue")
     assert diagnose(msgspec.structs.replace(stopped, syncs=[sync])) == []
 
 
 def test_stopped_export_is_reported_while_its_token_exists():
-    token = {"name": "export", "allow": ["read:shop", "register:key:sync/kubernetes-export/*"], "expires": None}
+    token = views.token("export", allow=["read:shop", "register:key:sync/kubernetes-export/*"])
     stopped = msgspec.structs.replace(facts_with(), tokens=[token])
     [finding] = diagnose(stopped)
     assert "discovery tokens revoke export" in finding.remedy
 
-    sync = {"sync": "kubernetes-export/kubernetes", "stale": False, "reason": "", "connected": True}
+    sync = views.sync("kubernetes-export/kubernetes")
     assert diagnose(msgspec.structs.replace(stopped, syncs=[sync])) == []
 
 
 def test_disconnected_sync_is_not_blamed_on_its_source():
-    sync = {"sync": "kubernetes/blue", "stale": False, "reason": "", "connected": 0}
+    sync = views.sync("kubernetes/blue", connected=0)
     [finding] = diagnose(msgspec.structs.replace(facts_with(), syncs=[sync]))
     assert "source" not in finding.what
     assert "token" in finding.remedy
 
-    [finding] = diagnose(msgspec.structs.replace(facts_with(), syncs=[sync | {"stale": True}]))
+    [finding] = diagnose(msgspec.structs.replace(facts_with(), syncs=[msgspec.structs.replace(sync, stale=True)]))
     assert "does not reach its source" in finding.what
 
 
@@ -110,7 +101,7 @@ def test_node_that_a_load_balancer_skips_is_reported_only_if_it_is_down():
 
 
 def test_reverted_majority_names_the_node_to_recover_from():
-    reverted = {"leader": None, "conditions": [{"name": "reverted", "what": "has an older copy", "remedy": "wait"}]}
+    reverted = {"leader": None, "conditions": [Condition("reverted", "has an older copy", "wait")]}
     nodes = {"n1": node("n1", reverted), "n2": node("n2", {"leader": None}), "n3": node("n3", reverted)}
     finding = diagnose(facts_with(cluster={"leader": None}, **nodes))[0]
     assert finding.what == "has no leader, because the disks of n1, n3 were reverted"
@@ -118,11 +109,10 @@ def test_reverted_majority_names_the_node_to_recover_from():
 
 
 GONE = node("n3", error="Connection refused")
-ONE = {"members": [member("n1")]}
 EXPIRY = "tls_certificate_expiry_timestamp_seconds"
-CRASH_LOOP = {"processes": [{"name": "dns-0", "starts": 9, "held": 1.6}]}
-OLD_MEMBER = {"name": "old_member", "what": "refuses n2", "remedy": "upgrade it"}
-STARTED = {"processes": [{"name": "node", "starts": 5, "held": 0}]}
+CRASH_LOOP = {"processes": [Process("dns-0", starts=9, held=1.6)]}
+OLD_MEMBER = Condition("old_member", "refuses n2", "upgrade it")
+STARTED = {"processes": [Process("node", starts=5, held=0)]}
 
 # facts | expected problems as {node: text} | expected advice
 CASES: list[tuple[ClusterFacts, dict[str, str], dict[str, str]]] = [
@@ -195,7 +185,7 @@ CASES: list[tuple[ClusterFacts, dict[str, str], dict[str, str]]] = [
     (facts_with(member("n4")), {}, {"": "4 voters, which tolerate no more failures than 3"}),
     (facts_with(member("n4", role="learner")), {}, {"n4": "does not vote yet"}),
     (facts_with(*(member(f"n{number}") for number in range(4, 8))), {}, {"": "has 7 voters"}),
-    (ClusterFacts(facts_with().cluster | ONE, [node("n1")]), {}, {"": "has a single node"}),
+    (ClusterFacts(views.cluster(members=[member("n1")]), [node("n1")]), {}, {"": "has a single node"}),
 ]
 
 
@@ -300,12 +290,15 @@ def test_no_remedy_depends_on_the_manual() -> None:
 @pytest.mark.parametrize("members", [[], [member("n1"), member("n2"), member("n3")]], ids=["restarted", "running"])
 @pytest.mark.parametrize(
     ("report", "cause"),
-    [({"error_status": 401, "cluster": {}}, "n1, n2 refuse this host's token"), ({"error": "timed out"}, "no contact")],
+    [
+        ({"error_status": 401, "cluster": None}, "n1, n2 refuse this host's token"),
+        ({"error": "timed out"}, "no contact"),
+    ],
 )
 def test_cut_off_edge_gets_no_advice_to_recover_the_cluster(members, report, cause) -> None:
     edge = node("w1", {"leader": None}, readiness_failures=(("leader", "no contact with a node for 9 s"),))
-    nodes = [msgspec.structs.replace(node(each["id"]), **report) for each in members[:2]]
-    facts = ClusterFacts({**edge.cluster, "members": members}, [*nodes, edge])
+    nodes = [msgspec.structs.replace(node(each.id), **report) for each in members[:2]]
+    facts = ClusterFacts(msgspec.structs.replace(edge.cluster, members=members), [*nodes, edge])
     [finding] = diagnose(facts)
     assert (finding.kind, finding.node) == ("problem", "w1")
     assert (cause if members else "no contact") in finding.what
@@ -317,12 +310,14 @@ def test_cut_off_edge_gets_no_advice_to_recover_the_cluster(members, report, cau
 
 
 @pytest.mark.parametrize("size", [1, 3])
-@pytest.mark.parametrize("raised", [[], [{"name": "lag", "what": "is 21 s behind", "remedy": "check its link"}]])
+@pytest.mark.parametrize("raised", [[], [Condition("lag", "is 21 s behind", "check its link")]])
 def test_lagging_edge_that_reaches_no_node_gets_no_advice_to_recover_the_cluster(size, raised) -> None:
     edge = node("w1", {"leader": None, "conditions": raised}, readiness_failures=(("lag", "this edge is 21 s behind"),))
     names = ["n1", "n2", "n3"][:size]
     nodes = [msgspec.structs.replace(node(name), error="timed out") for name in names]
-    facts = ClusterFacts({**edge.cluster, "members": [member(name) for name in names]}, [*nodes, edge])
+    facts = ClusterFacts(
+        msgspec.structs.replace(edge.cluster, members=[member(name) for name in names]), [*nodes, edge]
+    )
 
     [finding] = diagnose(facts)
 
@@ -343,11 +338,11 @@ def test_cluster_whose_nodes_all_time_out_after_the_first_response_is_not_diagno
 
 
 def test_conditions_of_nodes_and_edges_are_findings_once() -> None:
-    full = {"name": "disk", "what": "cannot write: full", "remedy": REMEDIES["disk"], "kind": "problem"}
-    engine = {"name": "engine", "what": "cannot reach its engine", "remedy": "start it", "kind": "problem"}
+    full = Condition("disk", "cannot write: full", REMEDIES["disk"])
+    engine = Condition("engine", "cannot reach its engine", "start it")
     agents = [
-        {"name": "n2", "role": "node", "status": "alive", "lag_revisions": 0, "conditions": [full]},
-        {"name": "e1", "role": "edge", "status": "alive", "lag_revisions": 0, "conditions": [engine]},
+        views.agent("n2", role="node", conditions=[full]),
+        views.agent("e1", role="edge", conditions=[engine]),
     ]
     facts = facts_with(n2=node("n2", {"conditions": [full]}, readiness_failures=(("disk", "full"),)))
 
@@ -359,21 +354,17 @@ def test_conditions_of_nodes_and_edges_are_findings_once() -> None:
     ]
 
 
-def edge(name, **more):
-    return {"name": name, "role": "edge", "status": "alive", "lag_revisions": 0, **more}
-
-
 def diagnose_with(**fields):
     return diagnose(msgspec.structs.replace(facts_with(), **fields))
 
 
 def test_running_edge_in_maintenance_gets_the_lag_advice():
-    [finding] = diagnose_with(agents=[edge("e1", in_maintenance=True, lag_revisions=5_000)])
+    [finding] = diagnose_with(agents=[views.agent("e1", in_maintenance=True, lag_revisions=5_000)])
     assert finding.what == "is 5000 revisions behind"
 
 
 def test_edge_that_has_not_returned_after_a_restore_is_reported():
-    [finding] = diagnose_with(agents=[edge("e1", awaited=True)])
+    [finding] = diagnose_with(agents=[views.agent("e1", awaited=True)])
     assert finding.what.startswith("has not contacted the cluster since the restore")
     assert "discovery tokens join --edge" in finding.remedy
 
@@ -393,11 +384,11 @@ def test_name_servers_behind_a_firewall_are_one_piece_of_advice():
 
 
 def test_silent_host_in_maintenance_is_no_finding():
-    assert not diagnose_with(agents=[edge("e1", suspect=True, in_maintenance=True)])
+    assert not diagnose_with(agents=[views.agent("e1", suspect=True, in_maintenance=True)])
 
 
 def test_suspect_host_is_advice():
-    [finding] = diagnose_with(agents=[edge("e1", suspect=True), edge("e2", suspect=False)])
+    [finding] = diagnose_with(agents=[views.agent("e1", suspect=True), views.agent("e2", suspect=False)])
     assert finding.kind == "advice"
     assert finding.node == "e1"
 
@@ -440,7 +431,7 @@ def test_edge_that_reaches_a_node_without_a_leader_is_not_told_to_join_again():
     edge = node("w1", {"leader": None}, readiness_failures=(("leader", "no contact with a node for 9 s"),))
     members = [member("n1"), member("n2", alive=False), member("n3", alive=False)]
     nodes = [node("n1", {"leader": None}), NodeReport("n2", error="timed out"), GONE, edge]
-    facts = ClusterFacts({**edge.cluster, "members": members}, nodes)
+    facts = ClusterFacts(msgspec.structs.replace(edge.cluster, members=members), nodes)
     [finding] = diagnose(facts)
     assert "`discovery status` on n1" in finding.remedy
     assert "tokens join" not in finding.remedy
@@ -453,7 +444,7 @@ def test_pod_that_denies_access_names_the_secret_with_a_token():
 
 
 def test_network_is_not_blamed_for_a_majority_that_has_lost_its_data():
-    silent = {"name": "silent_hosts", "what": "doubts its own network", "remedy": "check its network"}
+    silent = Condition("silent_hosts", "doubts its own network", "check its network")
     survivor = node("n1", {"leader": None, "conditions": [silent]})
     lost = [member(id, alive=False, empty=True) for id in ("n2", "n3")]
     reports = {id: NodeReport(id, error_status=401) for id in ("n2", "n3")}
@@ -467,7 +458,7 @@ NO_CONTACT = (("leader", "no contact with a node for 9 s"),)
 
 
 def test_nodes_that_wait_for_a_backup_name_the_restore():
-    empty = {"history": "", "conditions": [msgspec.to_builtins(lost_data.awaits_backup(POD))]}
+    empty = {"history": "", "conditions": [lost_data.awaits_backup(POD)]}
     facts = facts_with(cluster=empty, **{id: node(id, empty) for id in ("n1", "n2", "n3")})
     [finding] = diagnose(facts)
     assert UPLOAD in finding.remedy
@@ -479,7 +470,8 @@ def test_nodes_that_wait_for_a_backup_name_the_restore():
 def test_edge_that_reaches_no_node_names_the_restore(raft, command):
     report = node("w1", {"leader": None}, readiness_failures=NO_CONTACT)
     facts = ClusterFacts(
-        {**report.cluster, "members": [member("n1", raft=raft)]}, [NodeReport("n1", error="no"), report]
+        msgspec.structs.replace(report.cluster, members=[member("n1", raft=raft)]),
+        [NodeReport("n1", error="no"), report],
     )
     [finding] = diagnose(facts)
     assert command in finding.remedy
@@ -487,14 +479,14 @@ def test_edge_that_reaches_no_node_names_the_restore(raft, command):
 
 def test_healthy_nodes_do_not_hide_an_edge_that_refuses_them():
     refusal = lost_data.new_cluster("abc", [])
-    report = node("w1", {"history": "old", "conditions": [msgspec.to_builtins(refusal)]}, readiness_failures=NO_CONTACT)
+    report = node("w1", {"history": "old", "conditions": [refusal]}, readiness_failures=NO_CONTACT)
     assert report.is_refusing_edge
     assert diagnose_with(refusing_edge=report) == [Finding("problem", "w1", refusal.what, refusal.remedy)]
 
 
 def test_node_that_is_down_in_maintenance_is_not_to_be_replaced():
     facts = facts_with(member("n3", alive=False), n3=node("n3", error="Connection refused"))
-    agent = edge("n3", role="node", status="failed", in_maintenance=True)
+    agent = views.agent("n3", role="node", status="failed", in_maintenance=True)
     facts = msgspec.structs.replace(facts, agents=[agent])
 
     down = next(finding for finding in diagnose(facts) if finding.node == "n3")
@@ -504,7 +496,7 @@ def test_node_that_is_down_in_maintenance_is_not_to_be_replaced():
 
 
 def test_edge_that_was_left_out_of_an_upgrade_is_advice():
-    [finding] = diagnose_with(agents=[edge("e1", version="0.12.0"), edge("e2", version="1")])
+    [finding] = diagnose_with(agents=[views.agent("e1", version="0.12.0"), views.agent("e2", version="1")])
 
     assert finding.kind == "advice"
     assert finding.what == "has edges whose version is not that of the nodes (1): e1"
@@ -512,7 +504,7 @@ def test_edge_that_was_left_out_of_an_upgrade_is_advice():
 
 @pytest.mark.parametrize("status", ["alive", "failed"])
 def test_edge_below_the_floor_is_a_problem_that_a_live_upgrade_does_not_solve(status):
-    [finding] = diagnose_with(agents=[edge("e1", version="0.11.0", status=status)])
+    [finding] = diagnose_with(agents=[views.agent("e1", version="0.11.0", status=status)])
 
     assert (finding.kind, finding.node) == ("problem", "e1")
     assert "runs 0.11.0, which the nodes refuse" in finding.what
@@ -523,13 +515,13 @@ def test_nodes_of_the_previous_release_do_not_refuse_an_older_edge():
     members = (member(id, level=feature_levels.FLOOR) for id in ("n1", "n2", "n3"))
     facts = facts_with(*members, cluster={"level": feature_levels.FLOOR})
 
-    [finding] = diagnose(msgspec.structs.replace(facts, agents=[edge("e1", version="0.11.0")]))
+    [finding] = diagnose(msgspec.structs.replace(facts, agents=[views.agent("e1", version="0.11.0")]))
 
     assert finding.kind == "advice"
 
 
 def test_edge_with_an_odd_version_does_not_break_the_diagnosis():
-    assert [finding.kind for finding in diagnose_with(agents=[edge("e1", version="dev")])] == ["advice"]
+    assert [finding.kind for finding in diagnose_with(agents=[views.agent("e1", version="dev")])] == ["advice"]
 
 
 def test_member_below_the_floor_gets_no_advice_for_a_rolling_upgrade():
@@ -543,13 +535,12 @@ def test_host_behind_nat_replaces_the_findings_that_blame_a_firewall(silent_peer
     silent = conditions.Condition("overlay_tunnel", f"{nat.SILENT_TUNNEL} from a peer", "open the firewall")
     cause = nat.condition("n1", "10.0.0.9", "192.168.1.2", {"e2": "10.0.0.2"})
 
-    def edge(name: str, peers: list[str], *raised: Any) -> dict[str, Any]:
-        fields = {"role": "edge", "status": "alive", "lag_revisions": 0, "version": "1", "address": "", "locality": ""}
-        return {"name": name, "network": {"silent_peers": peers}, "conditions": msgspec.to_builtins(raised), **fields}
+    def edge(name: str, peers: list[str], *raised: Condition):
+        return views.agent(name, network=HostNetwork(silent_peers=tuple(peers)), conditions=list(raised))
 
     agents = [edge("e1", ["e2"], cause, silent), edge("e2", silent_peers, silent)]
     facts = facts_with()
-    own_edge = node("e1", {"conditions": [msgspec.to_builtins(silent)]})  # it does not know the cause
+    own_edge = node("e1", {"conditions": [silent]})  # it does not know the cause
     findings = diagnose(msgspec.structs.replace(facts, nodes=[*facts.nodes, own_edge], agents=agents))
 
     assert Finding.of("e1", cause) in findings

@@ -19,6 +19,7 @@ from discovery.cli.explain import collect, service_address, target
 from discovery.cli.explain.obstacles import Fleet
 from discovery.client.http import Client
 from discovery.client.instance import Instance
+from harness.api import cluster_views
 from harness.fakes.container_hosts import DOCKER, container, host
 
 PODMAN = "10.88.0.0/16"
@@ -304,7 +305,7 @@ async def test_instance_line_names_the_container_its_host_and_its_cluster_addres
 
 
 def fleet_of(hosts):
-    return Fleet(msgspec.to_builtins(each) | {"status": "alive"} for each in hosts)
+    return Fleet(cluster_views.agent(each.name, address=each.address, network=each.network) for each in hosts)
 
 
 def instance_of(spec):

@@ -16,6 +16,7 @@ from discovery.cli.explain.diagnosis import diagnose
 from discovery.cli.explain.facts import Facts, Gap, HostResolver, Lookup
 from discovery.cli.explain.instances import why
 from discovery.cli.services import explain_text
+from harness.api import cluster_views, service_views
 
 ZONE = "cluster.local"
 WEB = f"web.default.svc.{ZONE}"
@@ -350,7 +351,7 @@ def test_verdict_says_that_the_nodes_refuse_the_token_of_the_edge(status):
 
 
 def test_remedy_ends_each_hold_of_an_instance():
-    held = instance(status="maintenance", namespace="default", service="web", host="e1")
+    held = cluster_views.as_json(service_views.instance()) | instance(status="maintenance", host="e1")
     [finding] = diagnose(facts_of(held | {"holds": ["drain", "host_maintenance"]})).findings
     assert finding.code == "host_maintenance"
     assert finding.remedy == "Run: discovery undrain default/web/a && discovery maintenance off --host e1"
@@ -360,13 +361,14 @@ def test_remedy_ends_each_hold_of_an_instance():
     ("place", "argument"), [({"node": "rack 1;$x"}, "'rack 1;$x'"), ({"addresses": ["10.0.0.9"]}, "10.0.0.9")]
 )
 def test_remedy_for_a_host_drain_can_be_pasted_into_a_shell(place, argument):
-    held = instance(status="draining", namespace="default", service="web", host=None, holds=["host_drain"])
+    held = cluster_views.as_json(service_views.instance()) | instance(status="draining", host="", holds=["host_drain"])
     [finding] = diagnose(facts_of(held | place)).findings
     assert finding.remedy == f"Run: discovery undrain --host {argument}"
 
 
 def test_hold_without_an_instance_is_shown():
     absent = {"namespace": "default", "service": "web", "id": "b", "holds": ["maintenance"], "is_registered": False}
+    absent |= {"weight": None, "since": None, "host": "", "addresses": []}
     [finding] = diagnose(facts_of(instance(), holds=[absent])).findings
     assert finding.message == "Instance b is not registered, but has an operator's hold: maintenance."
 

@@ -4,6 +4,7 @@ import pytest
 from click.testing import CliRunner
 
 from discovery.cli.root import group
+from harness.api import cluster_views as views
 
 
 @pytest.mark.parametrize("verb", ["status", "list"])
@@ -17,7 +18,7 @@ def test_status_and_its_alias_read_the_syncs(server, verb):
 
 
 def test_status_warns_if_the_server_is_stale(server):
-    server.respond_with((200, {"syncs": []}, {"X-Registry-Staleness-Ms": "254000"}))
+    server.respond_with((200, views.as_json(views.syncs()), {"X-Registry-Staleness-Ms": "254000"}))
 
     result = CliRunner().invoke(group, ["sync", "status"], env={"DISCOVERY_SERVER": server.url})
 
