@@ -63,7 +63,7 @@ export PYTHONSAFEPATH := 1
 # The tests start hundreds of processes. Without cached bytecode, each would take twice as long to start.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help run test test-slow test-slow-integration test-slow-unit test-all slow-list test-setup test-system test-long test-release check lint types coverage mutate simulate bench soak docs fmt man manifests freeze dist-chart protos pictures packages arm64-tools lintian-tools qemu-tools clients programs slow-programs layers wheels dist dist-python unpacked-package lock clean
+.PHONY: help run test test-slow test-slow-integration test-slow-unit test-all slow-list test-setup hosts-setup test-system test-long test-release check lint types coverage mutate simulate bench soak docs fmt man manifests freeze dist-chart protos pictures packages arm64-tools lintian-tools qemu-tools clients programs oldest-packages wheels package dist dist-python unpacked-package lock clean
 
 help:
 	@echo 'Everyday'
@@ -139,35 +139,37 @@ test-slow test-slow-integration test-slow-unit: $(STAMP).compiled
 slow-list: $(STAMP)
 	@$(PYTEST) -q -m "$(PORTABLE)" -n $(QUICK_WORKERS) $(BY_FILE) --update-slow-list $(or $(T),$(CPU_BOUND))
 
+# The layers and the further programs that some test files need.
+needs = $(shell $(PYTHON) tests/harness/dev/needs.py $(1))
+
 test-setup: packages clients programs $(STAMP).compiled
 
-test-system: test-setup
+# Of the tests that boot hosts, only this one is not long.
+hosts-setup: $(if $(filter hosts-setup test-system,$(MAKECMDGOALS)),$(call needs,$(HOSTS_FILE)))
+
+test-system: test-setup $(if $(T),$(call needs,$(filter $(HOSTS_FILE)%,$(T))),hosts-setup)
 	@$(PYTEST) -q -m "system and not long" -n $(SYSTEM_WORKERS) $(BY_FILE) $(or $(T),$(ORDERED_FILES) $(CPU_BOUND_SYSTEM))
 
-BUILD_PACKAGE = make dist ARCHITECTURES='$(ARCHITECTURES)'
+SUITE := $(if $(filter test-release,$(MAKECMDGOALS)),RELEASE,$(if $(filter test-long,$(MAKECMDGOALS)),LONG))
+SUITE_NEEDS := $(if $(SUITE),$(call needs,$(or $(T),$(foreach part,$(or $(PARTS),$($(SUITE)_PARTS)),$($(SUITE)_$(part))))))
+# Only the tests of arm64 pay for the second architecture.
+ifneq ($(filter arm64-tools,$(SUITE_NEEDS)),)
+ARCHITECTURES := amd64 arm64
+endif
+# The runner builds the package itself, once it has noted which source it tests.
+BUILD_PACKAGE = $(if $(filter package,$(SUITE_NEEDS)),make dist ARCHITECTURES='$(ARCHITECTURES)',true)
 # The long parts name every file, also those without a long test.
 LONG_OPTIONS := --may-be-empty
-test-long: SUITE := LONG
-test-release: SUITE := RELEASE
 # A test that lacks root or a program fails, because a skip would be recorded as a pass.
 test-long test-release: export TESTS_FORBID_SKIPS := 1
 test-long test-release: export TESTS_FULL := 1
-test-long test-release: $(STAMP) packages clients programs slow-programs layers wheels
+test-long test-release: $(STAMP) packages clients programs $(filter-out package,$(SUITE_NEEDS))
 ifdef T
 	$(BUILD_PACKAGE)
 	$(PYTEST) -m long -s $(T)
 else
 	@$(BIN)/python -m harness.dev.parts $(RESULTS)/$@.jsonl --build "$(BUILD_PACKAGE)" $($(SUITE)_OPTIONS) --run $(or $(PARTS),$($(SUITE)_PARTS)) $(foreach part,$($(SUITE)_PARTS), \
 		--part $(part) '$(or $($(SUITE)_COMMAND_$(part)),$(PYTEST) -q -m long -s)' '$($(SUITE)_$(part))')
-endif
-
-LONG_FILES := $(or $(T),$(foreach part,$(or $(PARTS),$(LONG_PARTS)),$(LONG_$(part))))
-LONG_NEEDS := $(foreach file,$(basename $(notdir $(LONG_FILES))),$(NEEDS_$(file)))
-test-long: $(LONG_NEEDS)
-
-# Only the tests of arm64 pay for the second architecture.
-ifneq ($(and $(filter test-long,$(MAKECMDGOALS)),$(filter arm64-tools,$(LONG_NEEDS))),)
-ARCHITECTURES := amd64 arm64
 endif
 
 check: lint types test
@@ -197,8 +199,8 @@ simulate: $(STAMP)
 PEERS := consul etcd-newest bench-client coredns-newest eureka-client.jar eureka-server.jar
 bench: export TESTS_PROGRAM := $(if $(filter package,$(BUILD)),$(CURDIR)/$(CLIENTS)/package/bin/discovery)
 bench: $(if $(filter package,$(BUILD)),unpacked-package)
-bench: $(if $(filter overlay,$(BENCHMARKS)),dist layers)
-bench: $(if $(filter callers,$(BENCHMARKS)),dist layers $(CLIENTS)/bin/steady)
+bench: $(if $(filter overlay,$(BENCHMARKS)),package $(call needs,tests/bench/bench_overlay.py))
+bench: $(if $(filter callers,$(BENCHMARKS)),package $(call needs,tests/bench/bench_callers.py))
 bench: $(STAMP) clients $(addprefix $(CLIENTS)/bin/,$(PEERS))
 	@tests/install-packages bench
 	for name in $(BENCHMARKS); do $(BIN)/python tests/bench/bench_$$name.py $(if $(PAGE),--page $(PAGE)) || exit; done
@@ -212,6 +214,12 @@ dist: $(RUN_STAMP)
 	@rm -rf dist
 	@$(MAKE) --no-print-directory dist-python dist-chart
 	$(BIN)/python packaging/bundle.py build dist --architectures $(ARCHITECTURES)
+
+# Like `dist`, but only if a file of the package has changed.
+package: dist/SHA256SUMS
+
+dist/SHA256SUMS: pyproject.toml $(RUN_LOCK) $(shell find $(SOURCES) packaging deploy -type f ! -name '*.pyc') | $(RUN_STAMP) $(CLIENTS)/bin/helm packages
+	@$(MAKE) --no-print-directory dist
 
 dist-python: $(PACKAGES_STAMP)
 	@packaging/build-python $(BIN)/python dist
@@ -312,6 +320,8 @@ $(MUTATION_STAMP): | $(UV_STAMP)
 	@touch $@
 
 # The lower bounds of all dependencies.
+oldest-packages: $(OLDEST_STAMP)
+
 $(OLDEST_STAMP): | $(UV_STAMP)
 	@rm -rf $(@D)
 	@$(call install,$(VENV)) --require-hashes -r $(OLDEST_LOCK) --target $(@D)
@@ -340,7 +350,6 @@ $(CLIENTS_STAMP): | packages $(UV_STAMP)
 # Programs from conda-forge, programs that were written for Consul, and gRPC clients. Only the long tests use the slow builds.
 programs: $(CLIENTS)/bin/consul $(CLIENTS)/bin/helm $(CLIENTS)/bin/consul-go-client
 SLOW_PROGRAMS := envoy-oldest nomad consul-template orders.jar eureka-client.jar eureka-server.jar grpc-client.jar grpc-go-client grpc-node-client steady
-slow-programs: $(addprefix $(CLIENTS)/bin/,$(SLOW_PROGRAMS)) $(CLIENTS)/kubernetes-crds
 
 $(CLIENTS)/bin/consul: requirements/conda.txt
 $(CLIENTS)/bin/envoy-oldest: requirements/envoy-oldest.txt
@@ -368,9 +377,9 @@ $(CLIENTS)/bin/helm: requirements/conda-helm.txt
 $(CLIENTS)/debian-11/done: | packages
 	@tests/install-programs debian-11
 
-# The root file systems of the hosts that the long tests boot. The script skips those that are current.
-layers: $(STAMP) packages
-	@tests/install-layers
+# A root file system of the hosts that tests boot. The script does nothing if it is current.
+layer-%: $(STAMP) packages
+	@tests/install-layers $*
 
 # The archive that the benchmarks run.
 unpacked-package: dist

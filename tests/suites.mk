@@ -1,6 +1,7 @@
 # The order of the test files, and the parts of `make test-long` and `make test-release`. The Makefile includes this file.
 
-files = $(foreach name,$(2),$(or $(wildcard tests/$(1)/test_$(name).py),$(error tests/suites.mk: tests/$(1)/test_$(name).py does not exist)))
+# The tests of an integration can be deleted with it, so a missing file is an error only for tests/unit/project.
+files = $(foreach name,$(2),$(or $(wildcard tests/$(1)/test_$(name).py),$(if $(CHECK_FILES),$(error no file tests/$(1)/test_$(name).py))))
 CPU_BOUND := tests/simulation tests/unit
 # Every worker imports each file that it is given, so a suite names only the files that have tests for it.
 QUICK_INTEGRATION = $(shell grep -l 'mark\.quick' tests/integration/test_*.py)
@@ -9,27 +10,14 @@ CPU_BOUND_SLOW = $(wildcard $(sort $(shell sed -n 's/::.*//p' tests/slow.txt)))
 CPU_BOUND_SYSTEM = $(shell grep -rlE --include='test_*.py' 'require_root|require_tool|mark\.system' $(CPU_BOUND))
 PROCESS_FILES := $(sort $(wildcard tests/drills/test_*.py tests/integration/test_*.py))
 
-# CI has no time for these files, so the part `programs` runs their tests that are not long. Each subject keeps a file in CI.
-PROGRAM_FILES := $(call files,drills,containers_overlay containers_platforms containers_secured) $(call files,integration,cni oci_hook) \
-	$(call files,drills,overlay_kernel rule_changes_kernel service_address_kernel) \
-	$(call files,drills,consul_differential consul_programs consul_sync sites sync_cluster) \
-	$(call files,integration,consul_data sync_etcd sync_mistakes sync_zookeeper) \
-	$(call files,integration,helm_chart kubeconfig kubernetes kubernetes_manifests) \
-	$(call files,drills,guides_envoy) $(call files,integration,envoy_endpoints xds) \
-	$(call files,integration,ui_changes ui_holds ui_map ui_pages ui_scale) \
-	$(call files,drills,drill_control drill_no_effect drill_partition) \
-	$(call files,drills,rolling_upgrade) $(call files,integration,package tutorial)
-PROGRAMS_COMMAND = env -u TESTS_FULL $(PYTEST) -q -m "not long"
+HOSTS_FILE := $(call files,drills,compose_example)
 
 # The tests of a file share a worker, so a slow file that starts late would run alone at the end.
-SLOW_FILES := $(call files,drills,rolling_upgrade containers_secured containers dns_strangers private_projects_kernel) \
+SLOW_FILES := $(call files,drills,compose_example rolling_upgrade containers_secured containers dns_strangers private_projects_kernel) \
 	$(call files,integration,tutorial ui ui_pages kubernetes proxies) \
 	$(call files,drills,sync_cluster host_record service_files consul_sync agents failover slow_links) \
 	$(call files,integration,join_command dns_forward cluster release_data mtls edge supervisor upgrade enroll)
 ORDERED_FILES := $(SLOW_FILES) $(filter-out $(SLOW_FILES),$(PROCESS_FILES))
-ifdef WITHOUT_PROGRAMS
-ORDERED_FILES := $(filter-out $(PROGRAM_FILES),$(ORDERED_FILES))
-endif
 INTEGRATION := $(filter tests/integration/%,$(ORDERED_FILES))
 
 # The parts of `make test-long`, by subject. A file that no other part names belongs to `features`.
@@ -47,7 +35,7 @@ LONG_maintenance := $(call files,drills,addresses audit_hosts client_files distr
 	$(call files,integration,enroll host_commands join_command setup_hosts)
 LONG_containers := $(call files,drills,compose_hosts container* debian_container* debian_hooks debian_names debian_stop_tracking) \
 	$(call files,integration,cni engines)
-LONG_network := $(call files,drills,debian_calls debian_clustered debian_dead_servers debian_docker_29 debian_environments) \
+LONG_network := $(call files,drills,compose_example debian_calls debian_clustered debian_dead_servers debian_docker_29 debian_environments) \
 	$(call files,drills,debian_firewalls debian_network_faults debian_overlay* debian_own_names debian_project* debian_service_*) \
 	$(call files,drills,debian_shared_proxy)
 LONG_packages := $(filter-out $(LONG_containers) $(LONG_network),$(call files,drills,debian_*)) \
@@ -60,16 +48,6 @@ LONG_mesh := $(call files,drills,guides_envoy mesh*) $(call files,integration,ca
 LONG_clients := $(call files,drills,drill* failed_calls guides_login guides_operations guides_services) \
 	$(call files,integration,cli* python_* tutorial ui*)
 LONG_features := $(filter-out $(foreach part,$(LONG_PARTS),$(LONG_$(part))),$(PROCESS_FILES))
-# The long tests of these files stay in the parts above.
-LONG_PARTS += programs
-LONG_programs := $(PROGRAM_FILES)
-LONG_COMMAND_programs = $(PROGRAMS_COMMAND)
-
-# The Makefile's targets that only one file needs.
-NEEDS_test_arm64 := arm64-tools
-NEEDS_test_old_kernel := qemu-tools $(CLIENTS)/debian-11/done
-NEEDS_test_oldest_dependencies := $(OLDEST_STAMP)
-NEEDS_test_packages := lintian-tools
 
 # `properties` repeats the unit tests with all their examples and seeds. With the variable, those would be fixed.
 LONG_COMMAND_properties = env -u TESTS_FORBID_SKIPS $(PYTEST) -q -m "not system" -n $(CPU_WORKERS) --dist worksteal
@@ -77,7 +55,7 @@ LONG_COMMAND_properties = env -u TESTS_FORBID_SKIPS $(PYTEST) -q -m "not system"
 LONG_COMMAND_fleet = $(PYTEST) -q -m long -n $(FLEET_WORKERS) --maxschedchunk 1
 
 # The parts of `make test-release`. Together they must take at most two hours on two cores.
-RELEASE_PARTS := mistakes secrets guarantees fleet projects network upgrade programs readme
+RELEASE_PARTS := mistakes secrets guarantees fleet projects network upgrade readme
 # Some tests of a drill. A name may lack the parameters.
 some = $(addprefix $(call files,drills,$(1))::,$(2))
 
@@ -127,8 +105,5 @@ RELEASE_network := \
 	$(call some,container_calls,TestWithOverlay::test_swap_of_addresses_during_a_cut_misdirects_no_call)
 
 RELEASE_upgrade := $(call files,drills,rolling_upgrade debian_overlay_upgrade)
-
-RELEASE_programs := $(PROGRAM_FILES)
-RELEASE_COMMAND_programs = $(PROGRAMS_COMMAND)
 
 RELEASE_readme := $(call some,fresh_host,test_make_run_serves_the_example_of_the_readme[debian-13] test_make_test_passes[debian-13])

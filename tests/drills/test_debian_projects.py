@@ -37,7 +37,6 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 LAYERS = {"n1": [DOCKER_28], "n2": [ENGINES], "n3": [DOCKER_28]}
 CALLERS = {"musl": stand_in(image=MUSL), "glibc": stand_in(image=GLIBC)}
 LABELED_PORT, PUBLISHED_PORT, LOOPBACK_PORT, EXPOSED_PORT = 8001, 8002, 8003, 8004
-README_SECTION = "A Compose project on two hosts"
 FIRST_CALLS = 3
 STOPPED_S = 20  # longer than a lease
 
@@ -100,24 +99,6 @@ def wait_until(attempt, expected, what):
         return True
 
     eventually(is_expected, TIMEOUT_S, what)
-
-
-def test_example_of_the_readme(hosts):
-    n1, _, n3 = hosts
-    [file] = code_blocks("../README.md", README_SECTION, "yaml")
-    share, start_web, run_client = code_blocks("../README.md", README_SECTION)[1].splitlines()
-    for host in (n1, n3):
-        host.import_busybox()
-        host.write("/root/compose.yaml", file)
-    try:
-        n1.output(share)
-        n1.output(start_web)
-        cluster_addresses(n1, "web", "shop")
-
-        assert n3.output(run_client) == n1.output("docker ps --quiet --latest")
-    finally:
-        for host in (n1, n3):
-            host.output("docker compose down --timeout 1")
 
 
 def test_project_serves_requests_and_survives_a_redeployment_of_each_service(hosts):

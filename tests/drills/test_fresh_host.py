@@ -59,7 +59,7 @@ def on_fresh_host(folder: Path, debian: str, command: str) -> Iterator[subproces
     require_tool("ip", "iproute2")
     layers = ("python", *DEBIAN_LAYERS[debian])
     for layer in (*layers, WHEELS.name):
-        require((LAYERS / f"{layer}.done").exists(), f"the layer {layer}: make layers")
+        require((LAYERS / f"{layer}.done").exists(), f"the layer {layer}: make layer-{layer}")
     copy_source(folder / "disk/home/user/discovery")
     (folder / "work").mkdir()
     (folder / "root").mkdir()

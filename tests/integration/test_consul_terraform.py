@@ -67,7 +67,9 @@ resource "consul_prepared_query" "db" {
 
 def test_provider_applies_plans_cleanly_and_destroys(agent: Host, node: Host, tmp_path: Path) -> None:
     program = require_client("terraform")
-    require((PROVIDERS / "registry.terraform.io/hashicorp/consul").exists(), "the Consul provider: make slow-programs")
+    require(
+        (PROVIDERS / "registry.terraform.io/hashicorp/consul").exists(), "the Consul provider: make .clients/bin/nomad"
+    )
     (tmp_path / "main.tf").write_text(MODULE)
     environment = {
         "PATH": os.environ["PATH"],

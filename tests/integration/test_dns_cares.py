@@ -20,7 +20,7 @@ Lookup = Callable[[str], str]
 @pytest.fixture
 def lookup(agent: Node, tmp_path: Path) -> Iterator[Lookup]:
     """A function that returns the first address of a name, or the error."""
-    require((PREFIX / "include/ares.h").exists(), "c-ares: make slow-programs")
+    require((PREFIX / "include/ares.h").exists(), "c-ares: make .clients/bin/nomad")
     source, program = Path(__file__).with_name("probes") / "cares.c", tmp_path / "cares"
     library = [f"-I{PREFIX}/include", f"-L{PREFIX}/lib", f"-Wl,-rpath,{PREFIX}/lib", "-lcares"]
     subprocess.run([require_tool("cc", "gcc"), "-o", program, source, *library], check=True)

@@ -6,7 +6,7 @@ host's own ``/proc/sys/net``. No cgroup controller is enabled, so the hosts have
 well-behaved programs apart; it is not a security boundary.
 
 The bridge has no route to the outside. Its address is the hosts' gateway and name server, which knows only
-``OUTSIDE_NAME``. Needs root, overlayfs, a mounted cgroup2 and ``make layers``.
+``OUTSIDE_NAME``. Needs root, overlayfs, a mounted cgroup2 and the layers.
 """
 
 import contextlib
@@ -166,7 +166,7 @@ class Host(Systemd):
         """Start to boot, with new namespaces, an empty ``/run`` and an unconfigured ``eth0``."""
         assert not self.running
         for layer in (names := [*self.layers, *self.system]):
-            require((LAYERS / f"{layer}.done").exists(), f"the layer {layer}: make layers")
+            require((LAYERS / f"{layer}.done").exists(), f"the layer {layer}: make layer-{layer}")
         for directory in (self.folder / "work", self.folder / "root", *self.mounts.values()):
             directory.mkdir(parents=True, exist_ok=True)
         mounts = (f"mount --mkdir --bind {shlex.quote(str(source))} .{path}" for path, source in self.mounts.items())
@@ -374,7 +374,7 @@ def debian_hosts(
     """
     require_root()
     require_tool("ip", "iproute2")
-    require((LAYERS / "wheels.done").exists(), "the hosts' file systems: make layers")
+    require((LAYERS / "wheels.done").exists(), "the hosts' wheels: make layer-wheels")
     resolver = [require_tool("dnsmasq", "dnsmasq-base"), "--no-daemon", "--conf-file=/dev/null", "--no-resolv"]
     resolver += ["--no-hosts", "--local=/#/", f"--host-record={OUTSIDE_NAME},{OUTSIDE_ADDRESS}"]
     resolver += ["--log-queries", f"--log-facility={folder / _UPSTREAM_LOG}"]

@@ -155,9 +155,9 @@ tar -c .
 def _archive(image: str) -> bytes:
     """Return the root file system of an image as a tar archive."""
     recipe = _RECIPES[image]
-    require((LAYERS / f"{recipe.layers[0]}.done").exists(), f"the layer {recipe.layers[0]}: make layers")
+    require((LAYERS / f"{recipe.layers[0]}.done").exists(), f"a layer: make layer-{recipe.layers[0]}")
     for file in recipe.inputs:
-        require(file.exists(), f"{file.name}: make slow-programs")
+        require(file.exists(), f"{file.name}: make .clients/bin/{file.name}")
     script = _BUILD.format(compiler=recipe.compiler, script=recipe.script, command=shlex.quote(recipe.command))
     source = Path(__file__).with_name("identity.c").read_bytes()
     with tempfile.TemporaryDirectory() as root:

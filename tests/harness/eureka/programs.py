@@ -1,6 +1,6 @@
 """Run the Eureka server, and applications in Spring, Python and Node.js, on a machine.
 
-The programs are in ``tests/drills/programs/eureka``. ``make slow-programs`` builds the two in Java.
+The programs are in ``tests/drills/programs/eureka``. ``make test-long`` builds the two in Java.
 """
 
 import contextlib

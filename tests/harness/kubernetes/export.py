@@ -37,7 +37,7 @@ def allow_export(api: ApiServer, namespace: str) -> None:
 def install_crd(api: ApiServer, resource: str) -> str:
     """Install the CRD of ``httproutes`` or ``trafficsplits``, wait until it is served, and return its name."""
     file = CLIENTS / "kubernetes-crds" / _CRD_FILES[resource]
-    require(file.exists(), f"{file.name}: make slow-programs")
+    require(file.exists(), f"{file.name}: make .clients/kubernetes-crds")
     crd = yaml.safe_load(file.read_text())
     crd.pop("status", None)
     api.put("customresourcedefinitions", _upgraded(crd) if resource == "trafficsplits" else crd)
@@ -79,7 +79,7 @@ def running_kube_proxy(api: ApiServer, network: Hosts, number: int) -> Iterator[
 def running_traefik(api: ApiServer, namespace: str, ca: Path) -> Iterator[int]:
     """Run Traefik for the Gateway ``gateway`` of a namespace, and yield its port. It trusts backends of ``ca``."""
     files = sorted((CLIENTS / "kubernetes-crds").glob("gateway.*.yaml"))
-    require(len(files) > 1, "the CRDs of the Gateway API: make slow-programs")
+    require(len(files) > 1, "the CRDs of the Gateway API: make .clients/kubernetes-crds")
     create = ("create", *(f"--filename={file}" for file in files))
     for arguments in (create, ("wait", "--for=condition=Established", "crds", "--all")):
         result = api.kubectl(*arguments)

@@ -24,7 +24,7 @@ def _as_bytes(value: object) -> bytes:
 def newer_etcd() -> str:
     """Return the path of Debian 13's etcd 3.5, from the file systems of the hosts that boot."""
     path = CLIENTS / "layers/kubernetes/usr/bin/etcd"
-    require(path.exists(), "the layer kubernetes: make layers")
+    require(path.exists(), "the layer kubernetes: make layer-kubernetes")
     return str(path)
 
 

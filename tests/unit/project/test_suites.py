@@ -1,6 +1,7 @@
 """The targets divide the tests among them, and the long ones resume where they stopped."""
 
 import os
+import re
 import shlex
 import subprocess
 import sys
@@ -91,17 +92,18 @@ def parts_of(target: str) -> dict[str, tuple[str, list[str]]]:
 
 
 def selected_by_parts(target: str) -> list[str]:
-    """Return the tests of the parts that run long tests."""
-    return [test for name, (_, tests) in parts_of(target).items() if name != "programs" for test in tests]
+    return [test for _, tests in parts_of(target).values() for test in tests]
 
 
-@pytest.mark.parametrize("target", ["test-long", "test-release"])
-def test_part_programs_runs_what_ci_leaves_out(target: str):
-    assert " WITHOUT_PROGRAMS=1 " in (ROOT / ".ci/run").read_text()
-    left_out = selection("test-system")[1] - selection("test-system", "WITHOUT_PROGRAMS=1")[1]
-    command, files = parts_of(target)["programs"]
-    assert set(files) == left_out
-    assert command.endswith('-m "not long"')
+def test_suites_name_only_files_that_exist():
+    assert "Everyday" in recipe_of("help", "CHECK_FILES=1")
+
+
+def test_ci_leaves_out_no_file():
+    """Together with the marks, this makes CI run every test that is not long."""
+    files = {str(file.relative_to(ROOT)) for file in ROOT.glob("tests/*/test_*.py")}
+    assert {file for file in files if "/simulation/" not in file} <= selection("test-system")[1]
+    assert not re.search(r"(?m)^make .*\b(T|\w+_FILES?)=", (ROOT / ".ci/run").read_text())
 
 
 def test_each_file_is_in_one_long_part():
@@ -127,6 +129,32 @@ def test_long_targets_set_up_only_what_their_files_need():
     assert "install-packages arm64" not in recipe_of("test-long", "PARTS=network")
     assert "dist ARCHITECTURES='amd64 arm64'" in recipe_of("test-long", "PARTS=packages")
     assert "install-packages lintian" in recipe_of("test-long", "T=tests/drills/test_packages.py::TestPolicyRcD")
+
+
+def built_by(target: str, *variables: str) -> set[str]:
+    """Return the layers and programs that a target builds on a fresh machine, beyond those of CI."""
+    recipe = recipe_of(target, "--always-make", *variables)
+    return set(re.findall(r"tests/install-(?:layers|programs) (\S+)", recipe)) - {"consul", "consul-go-client", "helm"}
+
+
+@pytest.mark.parametrize(
+    ("target", "variables", "expected"),
+    [
+        ("test-release", ["PARTS=fleet"], ""),
+        ("test-long", ["T=tests/drills/test_debian_resolver.py"], "network-manager plain-bookworm podman"),
+        ("test-system", [], "engines"),
+    ],
+)
+def test_target_builds_only_the_layers_and_programs_of_its_files(target, variables, expected):
+    hosts = {"systemd", "python", "wheels"} if expected else set()
+    assert built_by(target, *variables) == hosts | set(expected.split())
+
+
+def test_every_layer_and_slow_program_is_built_for_some_long_test():
+    layers = set(re.findall(r"(?m)^    ([\w-]+)\)", (ROOT / "tests/install-layers").read_text()))
+    [programs] = re.findall(r"(?m)^SLOW_PROGRAMS := (.*)", (ROOT / "Makefile").read_text())
+    below_others = {"debian", "bookworm"}
+    assert (layers - below_others) | set(programs.split()) <= built_by("test-long")
 
 
 class Checkout:
