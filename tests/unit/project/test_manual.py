@@ -152,11 +152,12 @@ def test_api_reference_lists_every_route():
     assert [(method, path) for method, path in routes if f"**{method}**" not in sections.get(path, "")] == []
 
 
-def test_architecture_page_lists_every_package():
-    tree = text_of(DOCS / "internals/architecture.md").partition("```\ndiscovery/\n")[2].partition("```")[0]
-    listed = {(line.split()[0][:-1], name) for line in tree.splitlines() for name in re.findall(r"(\w+)/", line)}
+def test_architecture_page_opens_with_every_folder_and_those_in_it():
+    tree = text_of(DOCS / "internals/architecture.md").removeprefix("# Architecture\n\n```\n").partition("```")[0]
+    entries = re.split(r"\n(?! {4})", tree.replace("discovery/\n", "").strip())
+    listed = {(entry.split()[0][:-1], name) for entry in entries for name in re.findall(r"(\w+)/", entry)}
     packages = {relative(path.parent).removeprefix("discovery/") for path in product_files()} - {"discovery"}
-    assert listed == {(package.split("/")[0], package.split("/")[-1]) for package in packages}
+    assert listed == {(parts[0], parts[:2][-1]) for parts in (package.split("/") for package in packages)}
 
 
 def test_make_targets_in_pages_exist():
