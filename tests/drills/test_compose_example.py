@@ -5,6 +5,7 @@ its ID. The tests continue one story, in order.
 """
 
 import contextlib
+import re
 from collections import Counter
 
 import pytest
@@ -95,7 +96,9 @@ def wait_for(run, target, *ids):
 
 def address_of(run, name):
     """Resolve a name as a caller does that never asks again, such as nginx."""
-    return run(f"nc -z -v -w 2 {name} 8080 2>&1").partition("(")[2].partition(":")[0]
+    progress = run(f"wget -O /dev/null http://{name}:8080/hostname 2>&1")
+    [address] = re.findall(r"Connecting to \S+ \(([\d.]+):8080\)", progress)
+    return address
 
 
 def wait_until_healthy(host):

@@ -81,15 +81,18 @@ def with_imports(file: Path) -> set[Path]:
     return found
 
 
+@functools.cache
+def named_in(file: Path) -> set[str]:
+    """Return the targets whose pattern is in a file."""
+    text = file.read_text()
+    return {target for target, (pattern, _) in NEEDS.items() if re.search(pattern, text)}
+
+
 def targets_of(file: Path) -> set[str]:
     """Return the targets that one file needs."""
     files = with_imports(file)
-    text = "\n".join(path.read_text() for path in files - {HOSTS, IMAGES})  # those two name every layer
-    return {
-        target
-        for target, (pattern, module) in NEEDS.items()
-        if (module is None or module in files) and re.search(pattern, text)
-    }
+    named = {target for path in files - {HOSTS, IMAGES} for target in named_in(path)}  # those two name every layer
+    return {target for target in named if NEEDS[target][1] in (None, *files)}
 
 
 def targets(arguments: Iterable[str]) -> list[str]:

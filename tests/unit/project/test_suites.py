@@ -141,7 +141,7 @@ def built_by(target: str, *variables: str) -> set[str]:
     ("target", "variables", "expected"),
     [
         ("test-release", ["PARTS=fleet"], ""),
-        ("test-long", ["T=tests/drills/test_debian_resolver.py"], "network-manager plain-bookworm podman"),
+        ("test-long", ["T=tests/drills/test_debian_resolver.py"], "network-manager plain-bookworm podman workloads"),
         ("test-system", [], "engines"),
     ],
 )
