@@ -1,7 +1,5 @@
 """The ``discovery`` command line. :mod:`.root` holds the command group, and the other modules hold its commands."""
 
-from __future__ import annotations
-
 import errno
 import gc
 import io

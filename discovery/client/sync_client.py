@@ -161,8 +161,6 @@ class Client(base.BaseClient, _Closing):
         if isinstance(session, getattr(sys.modules.get("requests"), "Session", ())):
             for_requests.mount(session, router)  # type: ignore[arg-type]
         else:
-            from discovery.client.adapters import for_httpx
-
             if for_httpx.library_of(session, "Client") is None:
                 raise errors.InvalidArgument(
                     "Client.mount needs a requests.Session or an httpx.Client; with asyncio, use AsyncClient"

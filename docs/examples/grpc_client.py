@@ -3,8 +3,6 @@
 It uses the nameservers in /etc/resolv.conf. To name one, use ``dns://127.0.0.1:8600/web…``. Run: python grpc_client.py
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import time

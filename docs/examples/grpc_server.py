@@ -6,8 +6,6 @@ A gRPC channel queries DNS again only when a connection ends. The server therefo
 Run: python grpc_server.py 127.0.0.1:9000
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import time

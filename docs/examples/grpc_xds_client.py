@@ -6,8 +6,6 @@ Run, next to an agent that serves xDS and a registered grpc_server.py:
     GRPC_XDS_BOOTSTRAP=xds.json python grpc_xds_client.py
 """
 
-from __future__ import annotations
-
 import time
 
 import grpc

@@ -5,6 +5,7 @@ import os
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+lazy import tempfile  # it is slow, and every command loads this module
 
 from discovery.base.system import syscalls, user_files
 
@@ -42,8 +43,6 @@ def in_memory(content: bytes) -> Iterator[str]:
             copy.flush()
             yield f"/proc/self/fd/{copy.fileno()}"
     else:
-        import tempfile  # imported late, because it is slow, and every command loads this module
-
         with tempfile.TemporaryDirectory() as directory:
             path = Path(directory, "pem")
             path.write_bytes(content)
