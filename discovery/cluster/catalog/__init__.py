@@ -15,7 +15,7 @@ A write takes these steps:
    the commands of concurrent registrations.
 
 For reads, :mod:`.reader` looks up nodes, services and checks. :mod:`.index` tells blocking queries when these have
-changed, and keeps the :mod:`.cache` of encoded lists current.
+changed, and keeps the :mod:`.cache` of encoded lists and the :mod:`.scans` current.
 
 The other subjects are:
 
@@ -23,5 +23,4 @@ The other subjects are:
 - :mod:`.active_checks`: give stored checks to the check engine, and record its results.
 - :mod:`.check_reaper`: the leader's task that expires checks, and removes what has failed for too long.
 - :mod:`.sessions`: end sessions and release their locks.
-- :mod:`.kv_txn`: write and lock Consul's keys in transactions.
 """

@@ -32,12 +32,12 @@ from discovery.base.reserved_keys.catalog_records import (
 from discovery.base.reserved_keys.core_keys import decode
 from discovery.base.reserved_keys.mirrored import MirroredNode
 from discovery.cluster.catalog.cache import CatalogCache, cache_key
+from discovery.cluster.catalog.scans import NODE, Scans, Subject
 from discovery.cluster.registry import topics
 from discovery.cluster.registry.topics import Topic, index_of
 from discovery.cluster.registry.waiters import ChangeNotifier, affects_catalog
 from discovery.cluster.store import Store
 from discovery.cluster.store.tables.catalog import mirrored_node
-from discovery.integrations.consul.scans import NODE, Scans, Subject
 
 _KIND: Final = "consul"
 _ON_CLUSTER_NODE: Final = f'"node":"{catalog_names.CLUSTER_NODE}"'.encode()  # faster than decoding every record

@@ -1,4 +1,4 @@
-"""Select from all instances and nodes through :mod:`discovery.integrations.consul.scans`.
+"""Select from all instances and nodes through :mod:`discovery.cluster.catalog.scans`.
 
 A long read pauses, and the state may change meanwhile. Each row is read from one revision, which is never older than
 the start of the read. A *label* is a service's name in the registry.
@@ -19,9 +19,9 @@ from discovery.base.reserved_keys.catalog_names import CLUSTER_NODE
 from discovery.base.reserved_keys.catalog_records import NodeRecord
 from discovery.cluster.catalog.index import CatalogIndex
 from discovery.cluster.catalog.reader import CatalogNodes, CatalogReader, ServiceEntry
+from discovery.cluster.catalog.scans import NODE, Row, Scan, ScanKey, Subject, subject_of
 from discovery.cluster.store import Store
 from discovery.integrations.consul.api.catalog_access import nodes_for
-from discovery.integrations.consul.scans import NODE, Row, Scan, ScanKey, Subject, subject_of
 
 _SELECTED: Final = b""  # the JSON of a row if only its subject is needed
 
