@@ -61,7 +61,7 @@ def test_node_and_edge_load_nothing_after_they_have_started(tmp_path, monkeypatc
                     host.query(name, kind)
             call_every_route(host)
             host.process.send_signal(signal.SIGHUP)
-            eventually(lambda: "reloaded" in host.log(), what="the reload")  # noqa: B023
+            eventually(lambda: "reloading TLS certificates" in host.log(), what="the reload")  # noqa: B023
         for host in reversed(hosts):
             assert host.terminate() == 0
 

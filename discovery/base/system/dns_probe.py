@@ -10,7 +10,7 @@ import time
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
-import dnslib
+lazy import dnslib  # an idle container process needs no DNS library
 
 from discovery.base.system import netlink, process
 from discovery.base.traffic.name_servers import NameServer, of_agents

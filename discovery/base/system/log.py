@@ -7,17 +7,18 @@ If the destination is systemd's journal, each line starts with its priority, as 
 
 import json
 import logging
-import os
 import sys
 from datetime import UTC, datetime
 from typing import Any, Final, TextIO
 
+from discovery.base.system.journal import is_journal, with_priority
 from discovery.base.text import printable
 
 logger: Final = logging.getLogger(__name__)
 
 _STANDARD_ATTRIBUTES: Final = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName"}
 _PLAIN_CHARS: Final = frozenset("abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789-_.:/[]@+%")
+_FOLDERS: Final = frozenset({"base", "cluster", "host", "daemon", "integrations"})
 _PRIORITIES: Final = {logging.DEBUG: 7, logging.INFO: 6, logging.WARNING: 4, logging.ERROR: 3, logging.CRITICAL: 2}
 
 
@@ -41,30 +42,16 @@ def setup(format: str = "text", level: str = "info", *, process: str, stream: Te
         sys.excepthook = lambda *error: logger.critical("exiting after an uncaught exception", exc_info=error)
 
 
-def for_stderr(text: str, level: int = logging.ERROR) -> str:
-    """Return a message that is printed rather than logged, with its priority if stderr is the journal."""
-    return _with_priority(text, level) if is_journal(sys.stderr) else text
-
-
-def is_journal(stream: TextIO) -> bool:
-    """Compare the stream with ``JOURNAL_STREAM``, which a process with redirected output also inherits."""
-    try:
-        status = os.fstat(stream.fileno())
-    except AttributeError, OSError, ValueError:  # it is absent, closed or not a file
-        return False
-    return os.environ.get("JOURNAL_STREAM") == f"{status.st_dev}:{status.st_ino}"
-
-
-def _with_priority(text: str, level: int) -> str:
-    prefix = f"<{_PRIORITIES.get(level, _PRIORITIES[logging.INFO])}>"
-    return prefix + text.replace("\n", f"\n{prefix}")
+def priority_of(level: int) -> int:
+    """Return the journal's priority for a level of ``logging``."""
+    return _PRIORITIES.get(level, _PRIORITIES[logging.INFO])
 
 
 class _JournalHandler(logging.StreamHandler[TextIO]):
     """A handler for the journal, which makes a separate entry of each line."""
 
     def format(self, record: logging.LogRecord) -> str:
-        return _with_priority(super().format(record), record.levelno)
+        return with_priority(super().format(record), priority_of(record.levelno))
 
 
 def _fields(record: logging.LogRecord) -> dict[str, Any]:
@@ -77,7 +64,10 @@ def _format_time(record: logging.LogRecord) -> str:
 
 
 def _logger_name(record: logging.LogRecord) -> str:
-    return record.name.removeprefix("discovery.")
+    """Return a name such as ``raft.driver``. The folder above it would only lengthen each line."""
+    name = record.name.removeprefix("discovery.")
+    folder, _, rest = name.partition(".")
+    return rest if folder in _FOLDERS and rest else name
 
 
 class JsonFormatter(logging.Formatter):

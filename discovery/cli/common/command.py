@@ -10,8 +10,8 @@ from typing import Any, Final
 import click
 from click.shell_completion import CompletionItem
 
+from discovery.base.system import journal
 from discovery.cli.common import aliases
-lazy from discovery.base.system import log
 lazy from discovery.cli.common import output  # a supervisor does not need the client library
 
 Sections = Mapping[str, Sequence[str]]
@@ -175,7 +175,7 @@ def _split_options(args: list[str]) -> tuple[list[str], list[str]]:
 
 def _report(error: click.UsageError, as_json: bool) -> None:
     """Print a usage error as JSON or for the journal, and exit. In other cases, leave it to click."""
-    if not as_json and not log.is_journal(sys.stderr):
+    if not as_json and not journal.is_journal(sys.stderr):
         return
     if as_json:
         output.fail_as_json({"error": error.format_message()}, error.exit_code)

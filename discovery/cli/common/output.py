@@ -16,13 +16,13 @@ import msgspec
 
 from discovery.base import limits
 from discovery.base.retry.server_list import staleness_s
+from discovery.base.system import journal
 from discovery.base.text import printable
 from discovery.cli.common import progress
 from discovery.client.http import Response
 from discovery.client.problem import format_problem
 from discovery.client.protocol import OUTCOME_UNKNOWN
 lazy from discovery.api.schema.responses.services import PortView
-lazy from discovery.base.system import log
 
 TOKEN_NOTE: Final = "discovery.token_note"  # noqa: S105 -- a key, not a secret
 """Key in ``click.Context.meta`` for the reason why a configured token is not sent."""
@@ -285,7 +285,7 @@ def fail(message: str, *, code: int = 1, hint: str = "", problem: object = None)
     if context is not None and context.params.get("as_json"):
         details = {"hint": hint, "problem": problem, "outcome": "unknown" if is_unknown else ""}
         fail_as_json({"error": message} | {name: value for name, value in details.items() if value}, code)
-    click.echo(log.for_stderr(f"error: {message}" + (f"\nhint: {printable(hint)}" if hint else "")), err=True)
+    click.echo(journal.for_stderr(f"error: {message}" + (f"\nhint: {printable(hint)}" if hint else "")), err=True)
     sys.exit(code)
 
 

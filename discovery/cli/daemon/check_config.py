@@ -16,7 +16,7 @@ from discovery.base.config.addresses import advertised_host
 from discovery.base.config.loader import load_with_errors
 from discovery.base.config.schema import OPTIONS, Config, RawConfig, value_of
 from discovery.base.errors import ConfigError
-from discovery.base.system import log
+from discovery.base.system import journal
 from discovery.cli.common import output
 from discovery.cli.common.command import Command
 from discovery.cli.daemon.health_target import installed_config
@@ -61,7 +61,7 @@ def check_config(as_json: bool, quiet: bool, config: Path | None, **flags: Any) 
         output.print_json({"values": values, "faults": errors, "notes": notes})
     elif quiet:
         for text in errors:
-            click.echo(log.for_stderr(output.row(["error:", text])), err=True)
+            click.echo(journal.for_stderr(output.row(["error:", text])), err=True)
     else:
         click.echo(output.table(("KEY", "FROM", "VALUE"), map(_row, _values(effective, raw))))
         for kind, texts in (("note", notes), ("error", errors)):

@@ -10,7 +10,7 @@ import click
 
 from discovery.base.config.schema import GROUPS, OPTIONS, Config, Option
 from discovery.base.errors import ConfigError
-from discovery.base.system import log
+from discovery.base.system import journal, log
 from discovery.cli.common.command import Command, Sections
 lazy from discovery.base.config.loader import load_with_warnings
 lazy from discovery.base.system import standby
@@ -85,7 +85,7 @@ def run_daemon(command: str, file: Path | None, flags: dict[str, Any]) -> NoRetu
             )
     except ConfigError as error:
         standby.report_failure(error.detail)
-        click.echo(log.for_stderr(f"discovery {command}: {error.detail}"), err=True)
+        click.echo(journal.for_stderr(f"discovery {command}: {error.detail}"), err=True)
         sys.exit(2)
     sys.exit(start.serve(config, Sources(None if file is None else bytes(file), flags)))
 

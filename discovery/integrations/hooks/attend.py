@@ -6,7 +6,8 @@ lazy import syslog
 
 import click
 
-from discovery.base.system.log import for_stderr
+from discovery.base.system.journal import for_stderr
+from discovery.base.system.log import priority_of
 from discovery.base.text import printable
 from discovery.cli.common.command import as_usage_error
 from discovery.integrations.hooks import oci_hook
@@ -44,7 +45,7 @@ def attend(directory: str) -> None:
 
 def _print(text: str, level: int) -> None:
     line = f"discovery attend: {_one_line(text)}"
-    click.echo(for_stderr(line, level), err=True)
+    click.echo(for_stderr(line, priority_of(level)), err=True)
 
 
 @click.command("oci-hook", add_help_option=False, context_settings={"ignore_unknown_options": True})

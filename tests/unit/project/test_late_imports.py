@@ -30,9 +30,20 @@ DAEMONS = {
     "DNS worker": lambda: ["discovery.dns.worker", *mounted("names")],
     "container tracker": lambda: ["discovery.containers.tracker.main"],
     "container network": lambda: ["discovery.containers.network.process.main"],
+    "discovery run": lambda: ["discovery.cli.services.run"],
 }
 # The functions that may resolve a lazy import of our code, because they run only while their process starts.
-AT_START_UP = set()
+AT_START_UP = {
+    "discovery.supervisor.upgrade:is_preflight",
+    "discovery.dns.worker:__init__",
+    "discovery.dns.transport.encrypted:__init__",
+    "discovery.integrations.dns_primary.names:start_primary",
+    "discovery.integrations.dns_primary.names:zone_class",
+    "discovery.integrations.dns_primary.primary:__init__",
+    "discovery.cli.common.command:_report",  # a usage error
+    "discovery.cli.common.options:_following",
+    *(f"{name}:load" for name in mounted("tasks")),
+}
 
 
 def uses(node, function=""):

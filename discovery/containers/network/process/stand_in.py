@@ -13,10 +13,10 @@ from typing import Final
 
 from discovery.base.config.upstreams import DNS_PORT
 from discovery.base.reserved_keys.overlay_blocks import OverlayHost, is_private
+from discovery.base.system.dns_probe import ask
 from discovery.base.system.tasks import wait_for_event
 from discovery.containers.network.model.plan import Tunnel, gateway
 from discovery.containers.tracker.daemon import Daemon
-lazy from discovery.base.system.dns_probe import ask  # an idle process needs no DNS library
 
 logger: Final = logging.getLogger(__name__)
 

@@ -40,7 +40,7 @@ def test_text_line_has_time_level_origin_message_and_fields(logged: Callable[[st
 
 def test_json_line_has_the_same_fields(logged: Callable[[str], io.StringIO]) -> None:
     stream = logged("json")
-    logging.getLogger("discovery.raft").warning("late", extra={"peer": "n2", "ms": 7, "path": io})
+    logging.getLogger("discovery.cluster.raft").warning("late", extra={"peer": "n2", "ms": 7, "path": io})
     line = json.loads(stream.getvalue())
     assert line.pop("time").endswith("Z")
     assert line.pop("path").startswith("<module")
