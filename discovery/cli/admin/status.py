@@ -93,7 +93,10 @@ def status(as_json: bool, client: Client) -> None:
     for each in blocked:
         findings.append(Finding("advice", host, f"lacks {each.firewall} rules for {each.summary}", FIREWALL_REMEDY))
         commands += each.commands
-    output.show(_to_json(facts, findings, commands), _format_status(facts, findings, commands), as_json)
+    if as_json:
+        output.print_json(_to_json(facts, findings, commands))
+    else:
+        click.echo(_format_status(facts, findings, commands))
     has_problem = any(finding.kind == "problem" for finding in findings)
     sys.exit(1 if has_problem else 0)
 
@@ -239,9 +242,9 @@ def _collect_facts(own: Response, token: str, timeout_s: float, balancer: str = 
         projects = decoding.read_optional(node, f"{API}projects", ProjectList)
         fleet = Fleet(all_agents)
         instances = _fetch_ready_instances(node) if fleet.may_have_obstacles else []
-        settings = (
-            decoding.read_optional(node, f"{API}settings", ClusterSettings) if fleet.has_private_projects else None
-        )
+        settings = None
+        if fleet.has_private_projects:
+            settings = decoding.read_optional(node, f"{API}settings", ClusterSettings)
 
     name_servers = dns_probe.name_servers(msgspec.to_builtins(_agents_to_query(cluster, all_agents, balancer)))
     facts = ClusterFacts(
@@ -392,7 +395,9 @@ def _to_json(facts: ClusterFacts, findings: Sequence[Finding], firewall_commands
     """Build the ``--json`` document. ``ready``, ``missing`` and the cluster fields describe the node that responded."""
     responder = next(node for node in facts.nodes if node.id == facts.cluster.node)
     # Unlike the decoded responses, these have the fields of a newer server.
-    documents = {name: decoding.document(response) for name, response in facts.responses.items()}
+    responses = facts.responses
+    agents = decoding.documents(responses["agents"], "agents") if "agents" in responses else []
+    documents = {name: decoding.document(response) for name, response in responses.items() if name != "agents"}
     return {
         "verdict": summarize(facts, findings),
         "healthy": not any(finding.kind == "problem" for finding in findings),
@@ -401,7 +406,7 @@ def _to_json(facts: ClusterFacts, findings: Sequence[Finding], firewall_commands
         "ready": not (responder.readiness_failures or responder.error),
         "missing": [{"field": name, "rule": detail} for name, detail in responder.readiness_failures],
         "backup_age_seconds": _backup_ages(facts),
-        "agents": documents.get("agents", {}).get("agents", []),
+        "agents": agents,
         "failed_hosts": facts.failed_hosts,
         "failed_name_servers": [
             {"host": server.host, "address": server.address, "reason": reason}
@@ -462,10 +467,10 @@ def _format_outages(facts: ClusterFacts) -> list[str]:
     if more := sum(totals.values()) - len(shown):
         lines.append(f"and {more:,} more; --json and the metrics name the worst {limits.SURVEY_SERVICES_MAX:,}")
     for name, each in zip(names, shown, strict=True):
-        if crashes := each.crashes:
-            lines.append(output.row([f"{name} is in a crash loop: it has crashed {crashes:,} times in a row"]))
-        if hosts := each.maintenance_hosts:
-            absence = holds.describe_absence(hosts, is_partly=each.state != "drained")
+        if each.crashes:
+            lines.append(output.row([f"{name} is in a crash loop: it has crashed {each.crashes:,} times in a row"]))
+        if each.maintenance_hosts:
+            absence = holds.describe_absence(each.maintenance_hosts, is_partly=each.state != "drained")
             lines.append(output.row([f"{name} {absence}"]))
     lines.append(output.row([f"-> run `discovery explain {names[0]}` for the cause"]))
     if lost := next((name for name, each in zip(names, shown, strict=True) if each.lost), None):
