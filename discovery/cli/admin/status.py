@@ -219,7 +219,7 @@ def _collect_facts(own: Response, token: str, timeout_s: float, balancer: str = 
             if report.response and report.cluster and report.cluster.leader:
                 return _collect_facts(report.response, token, timeout_s, balancer)
 
-    responses = {"cluster": own}
+    responses: dict[str, Response | None] = {"cluster": own}
     probed = ClusterFacts(cluster, nodes, responses=responses)
     if probed.cut_off_edge:  # it would forward most of the reads below, and each would time out
         members = [report.url for report in nodes if report.id in probed.leaderless_members]
@@ -228,17 +228,14 @@ def _collect_facts(own: Response, token: str, timeout_s: float, balancer: str = 
         server = members[0]
 
     with Client([server], token, timeout_s) as node:
-        all_agents: list[AgentView] = []
-        if response := fetch_agents(node, cluster):
-            all_agents = decoding.decode(response, Agents).agents
-            responses["agents"] = response
+        responses["agents"] = fetch_agents(node, cluster)
+        listing = decoding.decode_optional(responses["agents"], Agents)
+        all_agents = listing.agents if listing else []
         lists_tokens = all_agents and token and not host_tokens.is_of_edge(token)  # an edge's token may not
         tokens = _fetch_tokens(node) if lists_tokens else ()
         syncs = decoding.read_optional(node, f"{API}syncs", Syncs)
-        outages = None
-        if response := decoding.get_optional(node, f"{API}outages"):
-            outages = decoding.decode(response, Outages)
-            responses["outages"] = response
+        responses["outages"] = decoding.get_optional(node, f"{API}outages")
+        outages = decoding.decode_optional(responses["outages"], Outages)
         projects = decoding.read_optional(node, f"{API}projects", ProjectList)
         fleet = Fleet(all_agents)
         instances = _fetch_ready_instances(node) if fleet.may_have_obstacles else []
@@ -267,10 +264,8 @@ def _with_holds(facts: ClusterFacts, server: str, token: str, timeout_s: float) 
     """Add the holds, which even a cut-off edge can list."""
     with Client([server], token, timeout_s) as node:
         response = decoding.get_optional(node, f"{API}holds")
-    if response is None:
-        return facts
     responses = {**facts.responses, "holds": response}
-    return msgspec.structs.replace(facts, holds=decoding.decode(response, Holds), responses=responses)
+    return msgspec.structs.replace(facts, holds=decoding.decode_optional(response, Holds), responses=responses)
 
 
 def _agents_to_query(cluster: Cluster, agents: Sequence[AgentView], balancer: str) -> list[AgentView]:
@@ -395,8 +390,8 @@ def _to_json(facts: ClusterFacts, findings: Sequence[Finding], firewall_commands
     """Build the ``--json`` document. ``ready``, ``missing`` and the cluster fields describe the node that responded."""
     responder = next(node for node in facts.nodes if node.id == facts.cluster.node)
     # Unlike the decoded responses, these have the fields of a newer server.
-    responses = facts.responses
-    agents = decoding.documents(responses["agents"], "agents") if "agents" in responses else []
+    responses = {name: response for name, response in facts.responses.items() if response}
+    agents = decoding.documents(responses["agents"], "agents") if facts.agents else []
     documents = {name: decoding.document(response) for name, response in responses.items() if name != "agents"}
     return {
         "verdict": summarize(facts, findings),

@@ -128,7 +128,7 @@ class ClusterFacts(msgspec.Struct, frozen=True):
     dns_failures: Mapping[NameServer, str] = {}  # why each name server did not answer this host
     settings: ClusterSettings | None = None  # those of the cluster, if any host has private projects
     refusing_edge: NodeReport | None = None  # the client's edge, if it does not follow the node that gave these facts
-    responses: Mapping[str, Response] = {}  # the sources of cluster, agents, outages and holds, for --json
+    responses: Mapping[str, Response | None] = {}  # the sources of cluster, agents, outages and holds, for --json
 
     @property
     def failed_hosts(self) -> list[str]:

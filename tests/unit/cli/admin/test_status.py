@@ -216,6 +216,13 @@ def test_status_names_a_server_that_is_too_old(cli, server, cluster_status):
     assert f"-> {REMEDY}" in result.stdout
 
 
+def test_lists_that_do_not_fit_do_not_hide_that_a_server_is_too_old(cli, server, cluster_status):
+    old = cluster_status | {"leader": "n1", "members": [cluster_status["members"][0] | {"level": 14}]}
+    server.respond_with((200, old), (200, {}), (200, old), (200, METRICS), (200, {"agents": [{"name": "n1"}]}))
+
+    assert "problem  n1 is older than 0.12.0" in cli("status").stdout
+
+
 @pytest.mark.parametrize(("mark", "reason"), marks.REASONS.items())
 def test_suspect_instances_are_listed_and_keep_the_exit_code(cli, server, cluster_status, mark, reason):
     suspect = {"namespace": "shop", "service": "web", "id": "a", "suspect": mark}
