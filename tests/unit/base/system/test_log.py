@@ -131,7 +131,8 @@ def test_journal_gets_a_usage_error_as_an_error(command: str, tmp_path: Path) ->
 @pytest.mark.parametrize(("level", "priority"), [(logging.INFO, "<6>"), (logging.WARNING, "<4>")])
 def test_journal_gets_the_level_of_a_message_of_the_attendant(level: int, priority: str, tmp_path: Path) -> None:
     script = (
-        f"from discovery.cli import attend; attend.run_attendant = lambda _, log: log('hi', {level}); attend.attend()"
+        "from discovery.integrations.hooks import attend; "
+        f"attend.run_attendant = lambda _, log: log('hi', {level}); attend.attend()"
     )
     lines = run_with_journal(tmp_path, "-c", script, "--dir", str(tmp_path / "records"))
     assert lines == [f"{priority}discovery attend: hi"]

@@ -353,7 +353,8 @@ def test_stuck_system_log_does_not_delay_add(plugin: Plugin) -> None:
 
 def run_plugin(data: bytes, setup: str = "", **options: Any) -> subprocess.CompletedProcess[bytes]:
     """Run ADD in a new process, after the Python statements in ``setup``."""
-    code = f"import os, sys\n{setup}\nfrom discovery.cli import cni\ncni.log.SYSLOG_PATH = ''\nsys.exit(cni.main())"
+    code = f"import os, sys\n{setup}\nfrom discovery.integrations.hooks import cni\n"
+    code += "cni.log.SYSLOG_PATH = ''\nsys.exit(cni.main())"
     environment = os.environ | ENVIRONMENT | {"CNI_COMMAND": "ADD"}
     options = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE} | options
     command = [sys.executable, "-P", "-c", code]
