@@ -1,8 +1,10 @@
 """The results of the checks of a service's instances."""
 
-from typing import Literal
+from typing import Annotated, Literal, get_args
 
 import msgspec
+
+from discovery.api.schema.responses.enums import known
 
 ResultStatus = Literal["passing", "warning", "critical", "unknown"]
 
@@ -13,8 +15,8 @@ class CheckResult(msgspec.Struct):
     id: str
     name: str
     type: str
-    scope: Literal["instance", "node"]
-    status: ResultStatus
+    scope: Annotated[str, known("instance", "node")]
+    status: Annotated[str, known(*get_args(ResultStatus))]
     output: str
     notes: str
     agent: str | None

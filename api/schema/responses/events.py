@@ -1,8 +1,11 @@
 """The response types for instance events."""
 
+from typing import Annotated, get_args
+
 import msgspec
 from msgspec import UNSET, UnsetType
 
+from discovery.api.schema.responses.enums import known
 from discovery.base.model import EventKind, MarkEventKind, Suspicion
 
 
@@ -19,7 +22,7 @@ class EventView(msgspec.Struct, gc=False):
     Only the kinds ``suspect`` and ``cleared`` have the member ``suspect``, with the reason that starts or ends.
     """
 
-    kind: EventKind | MarkEventKind
+    kind: Annotated[str, known(*get_args(EventKind), *get_args(MarkEventKind))]
     namespace: str
     service: str
     id: str
@@ -29,7 +32,7 @@ class EventView(msgspec.Struct, gc=False):
     last_heartbeat: str | None
     detail: str
     planned: bool | None
-    suspect: Suspicion | UnsetType = UNSET
+    suspect: Annotated[str, known(*get_args(Suspicion))] | UnsetType = UNSET
     container: EventContainer | UnsetType = UNSET
 
 

@@ -1,8 +1,11 @@
 """The response types for instances."""
 
+from typing import Annotated, get_args
+
 import msgspec
 from msgspec import UNSET, UnsetType
 
+from discovery.api.schema.responses.enums import known
 from discovery.api.schema.responses.leases import LeaseView
 from discovery.api.schema.responses.services import PortView, SettingsView
 from discovery.base.model import Suspicion
@@ -105,7 +108,7 @@ class InstanceView(msgspec.Struct, gc=False):
     local: bool | UnsetType = UNSET
     holds: tuple[str, ...] | UnsetType = UNSET
     own_status: str | UnsetType = UNSET
-    suspect: Suspicion | UnsetType = UNSET
+    suspect: Annotated[str, known(*get_args(Suspicion))] | UnsetType = UNSET
     status_reported: bool | UnsetType = UNSET
     inactive: bool | UnsetType = UNSET
     notes: tuple[str, ...] | UnsetType = UNSET

@@ -1,8 +1,10 @@
 """The Compose projects, and the hosts of their services."""
 
-from typing import Literal
+from typing import Annotated
 
 import msgspec
+
+from discovery.api.schema.responses.enums import known
 
 
 class CopyView(msgspec.Struct):
@@ -15,7 +17,7 @@ class CopyView(msgspec.Struct):
     """
 
     host: str
-    role: Literal["active", "standby", "inactive", "apart"]
+    role: Annotated[str, known("active", "standby", "inactive", "apart")]
     status: str | None
 
 

@@ -1,9 +1,11 @@
 """The response types for a DNS lookup over HTTP."""
 
-from typing import Literal
+from typing import Annotated
 
 import msgspec
 from msgspec import UNSET, UnsetType
+
+from discovery.api.schema.responses.enums import known
 
 
 class ResolvedRecord(msgspec.Struct, gc=False):
@@ -18,7 +20,7 @@ class ResolvedRecord(msgspec.Struct, gc=False):
 class ResolvedSource(msgspec.Struct, gc=False):
     """The alias or static name that matches a DNS query. Only an alias has a namespace and a service."""
 
-    kind: Literal["alias", "static"]
+    kind: Annotated[str, known("alias", "static")]
     name: str
     namespace: str | UnsetType = UNSET
     service: str | UnsetType = UNSET

@@ -1,10 +1,15 @@
 """The response types for the instances that a service's policy selects."""
 
+from typing import Annotated, get_args
+
 import msgspec
 from msgspec import UNSET, UnsetType
 
+from discovery.api.schema.responses.enums import known
 from discovery.api.schema.responses.instances import InstanceView
 from discovery.base.traffic.selection import RuleName
+
+_Rule = Annotated[str, known(*get_args(RuleName))]
 
 
 class PositionView(msgspec.Struct, gc=False):
@@ -32,7 +37,7 @@ class SelectionGroup(msgspec.Struct, gc=False):
 class SelectionStep(msgspec.Struct, gc=False):
     """The effect of one rule of a policy, as a sentence for an operator."""
 
-    rule: RuleName
+    rule: _Rule
     detail: str
 
 
@@ -42,7 +47,7 @@ class SelectionOutcome(msgspec.Struct, gc=False):
     id: str
     tags: list[str]
     percent: float
-    rule: RuleName | None
+    rule: _Rule | None
     detail: str
 
 

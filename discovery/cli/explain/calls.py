@@ -5,10 +5,12 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import Final
 
+from discovery.api.schema.responses.instances import InstanceView
+from discovery.api.schema.responses.services import ServiceView
 from discovery.base.access import mesh
 from discovery.base.text import brief
 from discovery.cli.explain import instances
-from discovery.cli.explain.facts import Facts, Finding, Json
+from discovery.cli.explain.facts import Facts, Finding
 
 _COMMAND_CHARS_MAX: Final = 500  # a longer one would be cut off in the output
 _CUT_OFF: Final = "A sidecar that has no contact with a leader keeps the callers that it last knew."
@@ -19,7 +21,7 @@ class MeshReport:
     """The place of a service in the mesh.
 
     Args:
-        allow_from: ``None`` if the server did not report it.
+        allow_from: ``None`` if the service is unknown.
         ports: the mesh ports of the ready instances.
         caller: the service that the user asked about.
         may_call: ``None`` without a caller, or if the facts do not decide it.
@@ -36,8 +38,8 @@ def diagnose(facts: Facts) -> tuple[MeshReport | None, list[Finding]]:
 
     Obstacles to a call are errors if the user asked about a caller. Otherwise they are warnings.
     """
-    allow_from = (facts.service or {}).get("allow_from")
-    local = [instance for instance in facts.instances if not instance.get("site")]
+    allow_from = list(facts.service.allow_from) if facts.service else None
+    local = [instance for instance in facts.instances if not instances.site_of(instance)]
     if not (facts.caller or allow_from or any(map(mesh_ports, local))):
         return None, []
     named = [each for each in local if instances.is_named(facts, each) and not instances.mismatch(facts, each)]
@@ -55,12 +57,12 @@ def diagnose(facts: Facts) -> tuple[MeshReport | None, list[Finding]]:
     return report, [*obstacles, *_about_plain_ports(facts, local), *_about_absent_callers(facts)]
 
 
-def mesh_ports(instance: Json) -> list[str]:
+def mesh_ports(instance: InstanceView) -> list[str]:
     """Return the names of the ports at which an instance has a sidecar."""
-    return [port["name"] for port in instance["ports"] if (port["name"] or "").startswith(mesh.PORT_PREFIX)]
+    return [port.name for port in instance.ports if port.name and port.name.startswith(mesh.PORT_PREFIX)]
 
 
-def _obstacles(facts: Facts, meshed: list[Json], ready_ports: list[str]) -> Iterator[Finding]:
+def _obstacles(facts: Facts, meshed: list[InstanceView], ready_ports: list[str]) -> Iterator[Finding]:
     """Yield what keeps a caller from the service. A warning stands for something that is unknown."""
     target = facts.target
     if facts.other_site or target.in_clusterset:
@@ -79,8 +81,8 @@ def _obstacles(facts: Facts, meshed: list[Json], ready_ports: list[str]) -> Iter
         yield from _about_mesh_ports(facts, meshed, ready_ports)
 
 
-def _about_list(facts: Facts, service: Json) -> Iterator[Finding]:
-    allow_from = service.get("allow_from", [])
+def _about_list(facts: Facts, service: ServiceView) -> Iterator[Finding]:
+    allow_from = list(service.allow_from)
     if not allow_from:
         message = f"Its allow_from is empty, so no caller is allowed. {_CUT_OFF}"
         yield Finding("error", "no_callers", message, _allow_remedy(facts, allow_from))
@@ -98,7 +100,7 @@ def _allow_remedy(facts: Facts, allow_from: list[str]) -> str:
     return f"Run: {command} {shlex.quote(callers)}"
 
 
-def _about_mesh_ports(facts: Facts, meshed: list[Json], ready_ports: list[str]) -> Iterator[Finding]:
+def _about_mesh_ports(facts: Facts, meshed: list[InstanceView], ready_ports: list[str]) -> Iterator[Finding]:
     if ready_ports:
         return
     if not facts.instances_complete:
@@ -107,7 +109,9 @@ def _about_mesh_ports(facts: Facts, meshed: list[Json], ready_ports: list[str]) 
     elif meshed:
         remedy = "Fix the status of those instances. discovery run logs why its sidecar or its command is not ready."
         yield Finding("error", "mesh_not_ready", "No instance with a mesh port is ready.", remedy)
-    elif others := sorted({port for each in facts.instances if not each.get("site") for port in mesh_ports(each)}):
+    elif others := sorted(
+        {port for each in facts.instances if not instances.site_of(each) for port in mesh_ports(each)}
+    ):
         remedy = f"Other instances or ports are in the mesh ({brief(others)}). Check the port and the tags."
         yield Finding("error", "no_mesh_port", "No instance that the name selects has that mesh port.", remedy)
     else:
@@ -120,19 +124,19 @@ def _sidecar_remedy(facts: Facts) -> str:
     return f"Start its instances with: discovery run {name} --port http=PORT --mesh -- CMD"
 
 
-def _about_plain_ports(facts: Facts, local: list[Json]) -> Iterator[Finding]:
+def _about_plain_ports(facts: Facts, local: list[InstanceView]) -> Iterator[Finding]:
     """Yield the ways around the sidecars of a service that has some."""
     meshed = [instance for instance in local if mesh_ports(instance)]
-    if meshed and (bare := [instance["id"] for instance in local if not mesh_ports(instance)]):
+    if meshed and (bare := [instance.id for instance in local if not mesh_ports(instance)]):
         message = (
             f"Sidecars skip the instances without a mesh port, and allow_from does not protect them: {brief(bare)}."
         )
         yield Finding("warning", "no_sidecar", message, _sidecar_remedy(facts))
     plain = [
-        f"{port['name'] or port['port']} of {instance['id']}"
+        f"{port.name or port.port} of {instance.id}"
         for instance in meshed
-        for port in instance["ports"]
-        if port["name"] not in (*mesh_ports(instance), mesh.METRICS_PORT)
+        for port in instance.ports
+        if port.name not in (*mesh_ports(instance), mesh.METRICS_PORT)
     ]
     if plain:
         message = f"Anyone can call the plain ports that are registered beside mesh ports: {brief(plain)}."

@@ -11,13 +11,20 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 from http import HTTPStatus
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 from urllib.parse import quote
 
 import msgspec
 
-from discovery.api.schema.responses.agents import AgentView
-from discovery.api.schema.responses.syncs import Syncs
+from discovery.api.schema.responses.agents import Agents
+from discovery.api.schema.responses.check_results import CheckResults
+from discovery.api.schema.responses.cluster import Cluster
+from discovery.api.schema.responses.events import Events
+from discovery.api.schema.responses.holds import Holds
+from discovery.api.schema.responses.instances import Instances, InstanceView
+from discovery.api.schema.responses.resolve import Resolved, ResolvedRecord
+from discovery.api.schema.responses.selection import Selection
+from discovery.api.schema.responses.services import Namespaces, Services, ServiceSites, ServiceView
 from discovery.base import limits
 from discovery.base.access import mesh
 from discovery.base.config.addresses import parse_ip
@@ -25,6 +32,8 @@ from discovery.base.model import OWN_SERVICE, STATUSES, is_instance_id, is_name
 from discovery.base.naming import environments, sites
 from discovery.base.naming.zones import CONSUL_ZONE
 from discovery.base.reserved_keys import catalog_names, service_addresses
+from discovery.base.reserved_keys.agents import ClusterSettings
+from discovery.base.reserved_keys.overlay_blocks import OverlayHosts
 from discovery.base.retry import server_list
 from discovery.base.syntax import inputs, resolv_conf
 from discovery.base.system import dns_probe, threads, user_files
@@ -34,12 +43,17 @@ from discovery.base.traffic.hosts import NetworkedHost
 from discovery.base.traffic.projects import PROJECT
 from discovery.base.traffic.selection import Position
 from discovery.cli.explain import instances, mirrors, policy, projects, syncs, target
-from discovery.cli.explain.facts import Facts, Gap, HostResolver, Json, Lookup
+from discovery.cli.explain.facts import Facts, Gap, HostResolver, Lookup, QuerySelector
 from discovery.cli.explain.obstacles import Fleet
+from discovery.cli.explain.originals import Originals
 from discovery.cli.explain.target import Target
 from discovery.client import http
 from discovery.client.protocol import Unreachable
 from discovery.client.service_state import parse_default_min_healthy
+lazy from discovery.api.schema.responses.keys import Keys
+lazy from discovery.api.schema.responses.outages import Outages
+lazy from discovery.api.schema.responses.problems import ProblemView
+lazy from discovery.api.schema.responses.syncs import Syncs
 
 INSTANCES_MAX: Final = 1_000
 EVENTS_MAX: Final = 200
@@ -57,6 +71,22 @@ Resolver = Callable[[str], Iterable[str]]
 """Returns the addresses of a name. Raises OSError."""
 
 
+class _ConsulNode(msgspec.Struct, rename="pascal"):
+    node: str
+
+
+class _NamedQuery(msgspec.Struct, rename="pascal"):
+    name: str
+
+
+class _PreparedQuery(msgspec.Struct, rename="pascal"):
+    service: QuerySelector
+
+
+class _ExplainedQuery(msgspec.Struct, rename="pascal"):
+    query: _PreparedQuery
+
+
 class Collector:
     """The requests for one explanation. A request that fails becomes a gap in the facts.
 
@@ -65,6 +95,9 @@ class Collector:
         client_ip: the address to resolve for, or ``None`` for that of this host.
         position: the position to select for, or ``None`` for that of the server.
         caller: the service or host whose call to explain, as the user wrote it.
+
+    Attributes:
+        originals: the responses that the facts come from.
     """
 
     def __init__(
@@ -74,6 +107,7 @@ class Collector:
         position: Position | None = None,
         caller: str = "",
     ) -> None:
+        self.originals: Final = Originals()
         self._caller = caller
         self._send = get
         self._client_ip = client_ip
@@ -87,12 +121,11 @@ class Collector:
         """Return the facts about a typed name, except those of this host."""
         facts = self._facts
         facts.typed_name = inputs.name(text)
-        facts.cluster = self._get(http.path("cluster"))
-        facts.nodes = self._list(_service_path(*OWN_SERVICE, "instances"), "instances")
+        facts.cluster = self._get(http.path("cluster"), Cluster)
+        facts.nodes = self._list_instances(_service_path(*OWN_SERVICE, "instances"))
         facts.zone = self._zone(text)
-        namespaces = self._list(
-            http.path("namespaces"), "namespaces", what="the namespaces", limit=limits.LIST_LIMIT_MAX
-        )
+        page = self._get(http.path("namespaces"), Namespaces, "the namespaces", limit=limits.LIST_LIMIT_MAX)
+        namespaces = page.namespaces if page else []
         self._agents()
         known = {*namespaces, *(service.namespace for _, service in facts.fleet.project_services())}
         facts.target = target.parse(
@@ -117,7 +150,7 @@ class Collector:
             self._service()
         self._resolve()
         if facts.service is not None and not facts.calling_host:
-            self._callers(facts.service.get("allow_from", []))
+            self._callers(facts.service.allow_from)
             self._identities()
         if facts.service_missing:
             self._service_names(namespaces)
@@ -127,16 +160,17 @@ class Collector:
     def _agents(self) -> None:
         """Read the hosts' networks. A server without a leader lists none."""
         facts = self._facts
-        cluster = facts.cluster or {}
-        if cluster.get("leader"):
+        if facts.has_leader:
             with contextlib.suppress(Unreachable):  # an edge forwards this request, and may just have been cut off
-                facts.agents = self._list(http.path("agents"), "agents")
-        facts.fleet = Fleet(msgspec.convert(facts.agents, list[AgentView]))
+                if listed := self._get(http.path("agents"), Agents):
+                    facts.agents = listed.agents
+        facts.fleet = Fleet(facts.agents)
 
     def _conditions(self) -> None:
-        cluster = self._facts.cluster or {}
-        hosts = [*self._facts.agents, {**cluster, "name": cluster.get("node")}]
-        self._facts.conditions = {host["name"]: host["conditions"] for host in hosts if host.get("conditions")}
+        facts = self._facts
+        facts.conditions = {agent.name: agent.conditions for agent in facts.agents if agent.conditions}
+        if facts.cluster and facts.cluster.conditions:
+            facts.conditions[facts.cluster.node] = facts.cluster.conditions
 
     def _find_caller(self, namespace: str) -> None:
         """Find the service that ``--from`` names. With private projects, it can also name a host or a container."""
@@ -147,22 +181,22 @@ class Collector:
         namespace, _, service = facts.caller.partition("/")
         namespace = self._namespace_in(self._environment(), namespace, service)
         facts.caller = f"{namespace}/{service}"
-        facts.caller_instances = self._list(_service_path(namespace, service, "instances"), "instances")
+        facts.caller_instances = self._list_instances(_service_path(namespace, service, "instances"))
         if facts.caller_instances:
             return
         if host := facts.fleet.hosts.named(self._caller.strip().lower()):
             facts.caller = facts.calling_host = host.name
             return
         environment = self._environment()
-        for each in self._list(http.path("instances"), "instances", meta=f"container.name={self._caller.strip()}"):
-            if each["meta"].get(reach.ENVIRONMENT, "") == environment and not sites.is_mirror(each["namespace"]):
-                facts.caller = f"{each['namespace']}/{each['service']}"
+        for each in self._list_instances(http.path("instances"), meta=f"container.name={self._caller.strip()}"):
+            if each.meta.get(reach.ENVIRONMENT, "") == environment and not sites.is_mirror(each.namespace):
+                facts.caller = f"{each.namespace}/{each.service}"
                 facts.caller_instances.append(each)
 
     def _host_of_caller(self) -> NetworkedHost | None:
         """Return the first host of the service or host that ``--from`` names."""
         facts = self._facts
-        names = [facts.calling_host, *(each.get("host") or "" for each in facts.caller_instances)]
+        names = [facts.calling_host, *(each.host or "" for each in facts.caller_instances)]
         return next(filter(None, map(facts.fleet.hosts.named, names)), None)
 
     def _environment(self) -> str:
@@ -183,7 +217,7 @@ class Collector:
             return namespace
         if not self._facts.agents:
             own = environments.namespace_in(environment, namespace)
-            return own if self._get(_service_path(own, service)) else namespace
+            return own if self._get_service(own, service) else namespace
         names = self._facts.fleet.hosts.container_names(environment).environment
         return namespace if names is None else names.namespace_of(namespace.encode(), service.encode()).decode()
 
@@ -194,7 +228,7 @@ class Collector:
         if found.kind != "service" or found.consul_zone or found.zone or facts.source or facts.other_site:
             return
         environment = self._environment()
-        member = next((each["meta"][PROJECT] for each in facts.caller_instances if PROJECT in each["meta"]), "")
+        member = next((each.meta[PROJECT] for each in facts.caller_instances if PROJECT in each.meta), "")
         project = member.partition(".")[2] or self._project_of_unregistered_caller()
         if is_bare and project:
             facts.is_bare_in_project = True
@@ -215,25 +249,26 @@ class Collector:
         is_reported = name in names.by_project.get(project, ())
         if services in ([], [found.service]) or not (is_reported or facts.is_bare_in_project):
             return
-        views = self._list(http.path("instances"), "instances", namespace=namespace, limit=INSTANCES_MAX)
-        containers: list[Json] = []
+        views = self._list_instances(http.path("instances"), namespace=namespace, limit=INSTANCES_MAX)
+        containers: list[InstanceView] = []
         for service in services:
-            members = [each for each in views if each["service"] == service]
+            members = [each for each in views if each.service == service]
             some = names.containers_named(project, service.encode(), name, list(map(instances.spec, members)))
             if some is None and len(services) == 1:
                 facts.typed_alias, facts.target = found.service, target.with_service(found, service)
                 return
             if some is None:
-                self._full_names += [each["dns"][0] for each in members if each["status"] == "ready"]
+                self._full_names += [each.dns[0] for each in members if each.status == "ready"]
             else:
-                members = [each for each in members if each["id"] in {spec.id for spec in some}]
-                self._full_names += [each["dns"][1] for each in members]
+                members = [each for each in members if each.id in {spec.id for spec in some}]
+                self._full_names += [each.dns[1] for each in members]
             containers += members
         if containers or is_reported:
             facts.typed_alias, facts.named_containers = found.service, containers
-            first = min(containers, key=lambda each: each["status"] != "ready", default={"service": services[0]})
-            instance = first["id"] if len(containers) == 1 else ""
-            facts.target = replace(target.with_service(found, first["service"]), instance=instance)
+            first = min(containers, key=lambda each: each.status != "ready", default=None)
+            instance = containers[0].id if len(containers) == 1 else ""
+            service = first.service if first else services[0]
+            facts.target = replace(target.with_service(found, service), instance=instance)
 
     def _projects_with_name(self) -> None:
         """Find the projects in which a bare name is an alias, or the ID of a container."""
@@ -241,8 +276,8 @@ class Collector:
         if name != facts.target.service or facts.is_bare_in_project or not facts.fleet.has_private_projects:
             return
         found = {each.namespace for _, each in facts.fleet.project_services() if name in each.aliases}
-        for view in self._list(http.path("instances"), "instances", meta=f"{reach.CONTAINER_ID}={name}"):
-            found.add(view["meta"].get(PROJECT, "").partition(".")[2])
+        for view in self._list_instances(http.path("instances"), meta=f"{reach.CONTAINER_ID}={name}"):
+            found.add(view.meta.get(PROJECT, "").partition(".")[2])
         facts.projects_with_name = sorted(found - {""})
 
     def _project_of_unregistered_caller(self) -> str:
@@ -255,8 +290,8 @@ class Collector:
         """Set the viewpoint: that of the caller that the user has named, or else that of this host."""
         facts = self._facts
         hosts = self._facts.fleet.hosts
-        server = (facts.cluster or {}).get("node", "")
-        depends_on_host = facts.service_address or any(reach.CONTAINER_ID in each["meta"] for each in facts.instances)
+        server = facts.cluster.node if facts.cluster else ""
+        depends_on_host = facts.service_address or any(reach.CONTAINER_ID in each.meta for each in facts.instances)
         facts.viewpoint = self._own_viewpoint
         if facts.viewpoint is not None:  # the header lacks them
             facts.viewpoint = facts.viewpoint._replace(foreign_hosts=hosts.outside(facts.viewpoint.environment))
@@ -268,7 +303,7 @@ class Collector:
             is_on_server_host = own is not None and server in own.agents and own.is_here(self._client_ip)
             if not is_on_server_host:
                 hosts.set_own(hosts.named(server))
-                hosts.note_addresses(address for each in facts.instances for address in each["addresses"])
+                hosts.note_addresses(address for each in facts.instances for address in each.addresses)
                 facts.viewpoint = hosts.viewpoint_of_caller(self._client_ip)
         elif facts.position is not None and (depends_on_host or facts.environment):
             host = hosts.named(facts.position.agent)
@@ -280,29 +315,33 @@ class Collector:
     def _cluster_address(self, address: str) -> None:
         """Explain the container that has an address in the overlay, if there is one."""
         facts = self._facts
-        found = self._list(http.path("instances"), "instances", meta=f"{reach.CLUSTER_ADDRESS}={address}")
-        owner = next((each for each in found if not sites.is_mirror(each["namespace"])), None)
+        found = self._list_instances(http.path("instances"), meta=f"{reach.CLUSTER_ADDRESS}={address}")
+        owner = next((each for each in found if not sites.is_mirror(each.namespace)), None)
         if owner is not None:
-            facts.target = target.of_service(owner["namespace"], owner["service"], facts.zone, owner["id"])
+            facts.target = target.of_service(owner.namespace, owner.service, facts.zone, owner.id)
             facts.cluster_address = address
 
     def _service_with_address(self, address: str) -> None:
         """Explain the service that has a service address, if there is one. It may have no instance to find it by."""
         facts = self._facts
-        query: dict[str, Any] = {"prefix": "true", "limit": limits.LIST_LIMIT_MAX}
-        while not facts.target.service and (page := self._get(http.path("kv", service_addresses.PREFIX), **query)):
-            for item in page["items"]:
-                record = service_addresses.read(base64.b64decode(item["value_base64"]))
-                owner = service_addresses.service_of(item["key"])
+        path = http.path("kv", service_addresses.PREFIX)
+        after = None
+        while not facts.target.service:
+            page = self._get(path, Keys, prefix="true", limit=limits.LIST_LIMIT_MAX, after=after)
+            if page is None:
+                return
+            for item in page.items:
+                record = service_addresses.read(base64.b64decode(item.value_base64))
+                owner = service_addresses.service_of(item.key)
                 if owner and record and record.address == address:
                     facts.target = target.of_service(*owner, facts.zone)
                     facts.typed_service_address = address
-            if "next" not in page:
+            if not page.next:
                 return
-            query["after"] = page["next"]
+            after = page.next
 
-    def _get(self, path: str, what: str = "", **query: object) -> Any:
-        """Return the body of a successful response, or ``None``. A failure to read ``what`` is recorded."""
+    def _get[Body](self, path: str, type: type[Body], what: str = "", /, **query: object) -> Body | None:
+        """Return the body of a successful response if it fits, or ``None``. A failure to read ``what`` is recorded."""
         response = self._send(http.with_query(path, query))
         facts = self._facts
         self._status = response.status
@@ -313,27 +352,31 @@ class Collector:
             self._own_viewpoint = reach.from_header(viewpoint)
         if default_ppm := parse_default_min_healthy(response.headers):
             self._default_min_healthy_ppm = default_ppm
-        try:
-            body = response.json()
-        except ValueError:
-            body = None
-        if response.ok and body is not None:
+        if response.ok and (body := self.originals.decode(response.body, type)) is not None:
             return body
         if what and response.status != HTTPStatus.NOT_FOUND:
-            detail = body.get("detail", "") if isinstance(body, dict) else response.body.decode(errors="replace")
-            facts.gaps.append(Gap(what, response.status, str(detail).strip()[:_DETAIL_CHARS_MAX]))
+            facts.gaps.append(Gap(what, response.status, _detail(response)))
         return None
 
-    def _list(self, path: str, field: str, **query: Any) -> list[Any]:
-        return list((self._get(path, **query) or {}).get(field, ()))
+    def _get_service(self, namespace: str, name: str, what: str = "") -> ServiceView | None:
+        return self._get(_service_path(namespace, name), ServiceView, what)
+
+    def _list_instances(self, path: str, /, **query: object) -> list[InstanceView]:
+        page = self._get(path, Instances, **query)
+        return list(page.instances) if page else []  # a copy, because the originals must keep their length
+
+    def _list_services(self, namespace: str, limit: int) -> list[str]:
+        """Return the services of a namespace as ``NAMESPACE/SERVICE``."""
+        page = self._get(http.path("namespaces", namespace, "services"), Services, limit=limit)
+        return [f"{namespace}/{service.name}" for service in page.services] if page else []
 
     # Zones and answers
 
     def _zone(self, text: str) -> str:
         """Return the main zone. No route states it, but every instance has a name in it."""
-        known = self._facts.nodes or self._list(http.path("instances"), "instances", limit=1)
-        if known and known[0]["dns"]:
-            return str(known[0]["dns"][0]).split(".", 3)[3]
+        known = self._facts.nodes or self._list_instances(http.path("instances"), limit=1)
+        if known and known[0].dns:
+            return known[0].dns[0].split(".", 3)[3]
         zone = inputs.name(text).partition(".svc.")[2]
         return target.DEFAULT_ZONE if zone in ("", sites.CLUSTERSET_ZONE) else zone
 
@@ -346,12 +389,12 @@ class Collector:
 
     def _is_extra_zone(self, zone: str) -> bool:
         """Return whether a zone lacks the Consul servers' name. Without ``zone``, the response does not tell."""
-        response = self._get(http.path("resolve"), name=f"{catalog_names.SERVER_SERVICE}.service.{zone}") or {}
-        return "zone" in response and ("source" in response or response["rcode"] != "NOERROR")
+        response = self._get(http.path("resolve"), Resolved, name=f"{catalog_names.SERVER_SERVICE}.service.{zone}")
+        return bool(response and response.zone and (response.source or response.rcode != "NOERROR"))
 
     def _is_zone(self, name: str) -> bool | None:
-        response = self._get(http.path("resolve"), name=name, type="SOA")
-        return None if response is None else any(record["type"] == "SOA" for record in response["answers"])
+        response = self._get(http.path("resolve"), Resolved, name=name, type="SOA")
+        return None if response is None else any(record.type == "SOA" for record in response.answers)
 
     def _source(self, text: str) -> None:
         """Find out whether the name as typed is an alias, has static records or is in an extra zone.
@@ -361,27 +404,30 @@ class Collector:
         facts = self._facts
         parsed = self._facts.target
         name = parsed.name if parsed.types == ("PTR",) else inputs.name(text)
-        response = self._get(http.path("resolve"), name=name, type="A", client=self._client_ip) or {}
+        response = self._get(http.path("resolve"), Resolved, name=name, type="A", client=self._client_ip)
+        if response is None:
+            return
         found = target.free_form(text, parsed, response, facts.zone)
         is_short = parsed.typed and is_name(parsed.namespace) and is_name(parsed.service)
-        if found != parsed and not (is_short and self._get(_service_path(parsed.namespace, parsed.service))):
+        if found != parsed and not (is_short and self._get_service(parsed.namespace, parsed.service)):
             facts.target = found
-            facts.source = response.get("source")
+            facts.source = response.source or None
 
     def _resolve(self) -> None:
         facts = self._facts
         if facts.target.kind == "outside":
             return
         if facts.named_containers is not None:
-            answers = []
+            answers: list[ResolvedRecord] = []
             for name in list(dict.fromkeys(self._full_names))[: instances.LISTED_MAX]:
-                query = {"name": name, "client": self._client_ip}
-                answers += self._list(http.path("resolve"), "answers", what="the DNS answer", **query)
-            facts.responses["A"] = {"rcode": "NOERROR" if answers else "NXDOMAIN", "answers": answers, "stale": False}
+                part = self._get(http.path("resolve"), Resolved, "the DNS answer", name=name, client=self._client_ip)
+                if part is not None:
+                    answers += part.answers
+            facts.responses["A"] = Resolved("NOERROR" if answers else "NXDOMAIN", answers, stale=False)
             return
         for kind in facts.target.types:
             query = {"name": facts.target.name, "type": kind, "client": self._client_ip}
-            if (response := self._get(http.path("resolve"), "the DNS answer", **query)) is None:
+            if (response := self._get(http.path("resolve"), Resolved, "the DNS answer", **query)) is None:
                 break
             facts.responses[kind] = response
         if facts.target.kind == "static" and not facts.answers:
@@ -389,14 +435,14 @@ class Collector:
         if facts.target.consul_zone and not facts.answers:
             facts.consul_zone_served = self._is_zone(facts.target.consul_zone)
             if facts.target.datacenter:
-                facts.datacenter = next(iter(self._get("/v1/catalog/datacenters") or ()), "")
+                facts.datacenter = next(iter(self._get("/v1/catalog/datacenters", list[str]) or ()), "")
 
     def _other_static_records(self) -> None:
         """Look for static records of a name that has no address."""
         facts = self._facts
         for kind in _STATIC_TYPES:
-            response = self._get(http.path("resolve"), name=facts.target.name, type=kind)
-            if response and response["answers"]:
+            response = self._get(http.path("resolve"), Resolved, name=facts.target.name, type=kind)
+            if response and response.answers:
                 facts.responses, facts.target = {kind: response}, replace(facts.target, types=(kind,))
                 return
 
@@ -404,23 +450,21 @@ class Collector:
 
     def _node(self) -> None:
         facts = self._facts
-        nodes = self._get("/v1/catalog/nodes", "the Consul nodes")
+        nodes = self._get("/v1/catalog/nodes", list[_ConsulNode], "the Consul nodes")
         if nodes is not None:
-            facts.known_names = [node["Node"].lower() for node in nodes]
-            facts.subject = next((node for node in nodes if node["Node"].lower() == facts.target.subject), None)
-            facts.subject_missing = facts.subject is None
+            facts.known_names = [each.node.lower() for each in nodes]
+            facts.subject_missing = facts.target.subject not in facts.known_names
 
     def _query(self) -> None:
         facts = self._facts
-        body = self._get(f"/v1/query/{quote(facts.target.subject, safe='')}/explain", "the prepared query")
-        if body is not None:
-            facts.subject = body["Query"]
-            selector = body["Query"]["Service"]
-            tagged = replace(facts.target, tags=tuple(selector["Tags"] or ()))
-            facts.target = target.with_consul_service(tagged, selector["Service"])
+        path = f"/v1/query/{quote(facts.target.subject, safe='')}/explain"
+        if body := self._get(path, _ExplainedQuery, "the prepared query"):
+            facts.query = body.query.service
+            tagged = replace(facts.target, tags=facts.query.tags or ())
+            facts.target = target.with_consul_service(tagged, facts.query.service)
         elif self._status == HTTPStatus.NOT_FOUND:
             facts.subject_missing = True
-            facts.known_names = [query["Name"].lower() for query in self._get("/v1/query") or ()]
+            facts.known_names = [query.name.lower() for query in self._get("/v1/query", list[_NamedQuery]) or ()]
 
     # Services
 
@@ -442,40 +486,43 @@ class Collector:
                 self._selection()
             elif facts.has_suspects and found.kind == "query":
                 facts.outcomes = policy.query_outcomes(facts, self._default_min_healthy_ppm)
-            self._results([instance["id"] for instance in instances.listed(facts) if not instance.get("site")])
-        if any(site["stale"] for site in facts.sites.values()) or any("mirror" in each for each in facts.instances):
-            facts.stale_syncs = syncs.stale(msgspec.convert(self._get(syncs.PATH), Syncs | None))
+            self._results([instance.id for instance in instances.listed(facts) if not instances.site_of(instance)])
+        if any(site.stale for site in facts.sites.values()) or any(each.mirror for each in facts.instances):
+            facts.stale_syncs = syncs.stale(self._get(syncs.PATH, Syncs))
         if is_name(found.namespace) and is_name(found.service) and not facts.other_site:
             query = {"namespace": found.namespace, "service": found.service, "limit": EVENTS_MAX}
-            facts.events = self._list(http.path("events"), "events", **query)
-            held = self._get(http.path("holds")) or {}
-            name = (found.namespace, found.service)
-            facts.holds = [each for each in held.get("instances", ()) if (each["namespace"], each["service"]) == name]
-            self._outage(has_held_hosts=bool(held.get("hosts")))
+            if recent := self._get(http.path("events"), Events, **query):
+                facts.events = recent.events
+            if held := self._get(http.path("holds"), Holds):
+                name = (found.namespace, found.service)
+                facts.holds = [each for each in held.instances if (each.namespace, each.service) == name]
+            self._outage(has_held_hosts=bool(held and held.hosts))
         if found.instance:
-            names = [instance["dns"][1] for instance in facts.instances if instances.is_named(facts, instance)]
+            names = [instance.dns[1] for instance in facts.instances if instances.is_named(facts, instance)]
             facts.target = replace(found, name=names[0] if names else f"{found.instance.lower()}.{found.name}")
 
     def _address_settings(self) -> None:
         """Read what decides whether the service gets a service address, and who may call it."""
         facts = self._facts
-        facts.has_service_addresses = (self._get(http.path("settings")) or {}).get("service_addresses", False)
-        if facts.may_get_service_address or any(reach.CLUSTER_ADDRESS in each["meta"] for each in facts.instances):
-            facts.overlay = self._get(http.path("overlay"))
+        if settings := self._get(http.path("settings"), ClusterSettings):
+            facts.has_service_addresses = settings.service_addresses
+        if facts.may_get_service_address or any(reach.CLUSTER_ADDRESS in each.meta for each in facts.instances):
+            facts.overlay = self._get(http.path("overlay"), OverlayHosts)
 
     def _outage(self, *, has_held_hosts: bool) -> None:
         """Ask whether the service is in a crash loop, or away with a host. An edge forwards the question."""
         facts = self._facts
-        has_failed = any(event.get("planned") is False for event in facts.events)
-        may_be_away = has_held_hosts and not (facts.service or {}).get("ready")
-        if not ((has_failed or may_be_away) and (facts.cluster or {}).get("leader")):
+        has_failed = any(event.planned is False for event in facts.events)
+        may_be_away = has_held_hosts and not (facts.service and facts.service.ready)
+        if not ((has_failed or may_be_away) and facts.has_leader):
             return
         with contextlib.suppress(Unreachable):  # the edge may have lost its link just now
-            for outage in self._list(http.path("outages"), "services"):
-                if f"{outage['namespace']}/{outage['service']}" == facts.target.path:
-                    facts.crashes = outage.get("crashes", 0)
-                    facts.maintenance_hosts = outage.get("maintenance_hosts", [])
-                    is_deliberate = bool(facts.maintenance_hosts) and outage["state"] == "drained"
+            outages = self._get(http.path("outages"), Outages)
+            for outage in outages.services if outages else ():
+                if f"{outage.namespace}/{outage.service}" == facts.target.path:
+                    facts.crashes = outage.crashes
+                    facts.maintenance_hosts = outage.maintenance_hosts
+                    is_deliberate = bool(facts.maintenance_hosts) and outage.state == "drained"
                     facts.is_away = is_deliberate and not facts.instances
 
     def _find_service(self) -> None:
@@ -491,7 +538,7 @@ class Collector:
         found = names[0]
         for name in names:
             if is_name(typed.namespace) and is_name(name):
-                facts.service = self._get(_service_path(typed.namespace, name), f"the service {typed.namespace}/{name}")
+                facts.service = self._get_service(typed.namespace, name, f"the service {typed.namespace}/{name}")
                 self._sites(name)
             if facts.service is not None:
                 found = name
@@ -510,16 +557,21 @@ class Collector:
         """Read the other sites of a service. If the name covers any, count their instances in the service."""
         facts = self._facts
         namespace = self._facts.target.namespace
-        entries = self._list(_service_path(namespace, name, "sites"), "sites")
-        facts.sites = {entry["site"]: entry for entry in entries} or facts.sites
-        named = [entry for entry in entries if entry["site"] in facts.named_sites]
+        listed = self._get(_service_path(namespace, name, "sites"), ServiceSites)
+        entries = listed.sites if listed else []
+        facts.sites = {entry.site: entry for entry in entries} or facts.sites
+        named = [entry for entry in entries if entry.site in facts.named_sites]
         if not named:
             return
-        counted = [*named, facts.service] if facts.service and "" in facts.named_sites else named
-        service = facts.service or self._get(_service_path(sites.mirror_namespace(namespace, named[0]["site"]), name))
-        if service is not None:
-            counts = {key: sum(entry[key] for entry in counted) for key in ("instances", "ready")}
-            facts.service = service | counts | {"namespace": namespace, "type": "headless"}
+        total = sum(entry.instances for entry in named)
+        ready = sum(entry.ready for entry in named)
+        if facts.service and "" in facts.named_sites:
+            total += facts.service.instances
+            ready += facts.service.ready
+        if service := facts.service or self._get_service(sites.mirror_namespace(namespace, named[0].site), name):
+            facts.service = self.originals.replace(
+                service, instances=total, ready=ready, namespace=namespace, type="headless"
+            )
 
     def _instances(self, site: str) -> None:
         """Read all instances at a site, or of a huge service the first ones and those most likely to matter."""
@@ -527,17 +579,17 @@ class Collector:
         found = self._facts.target
         namespace = sites.mirror_namespace(found.namespace, site) if site else found.namespace
         path = _service_path(namespace, found.service, "instances")
-        page = self._get(path, "the instances", limit=INSTANCES_MAX)
-        facts.instances_complete &= page is not None and "next" not in page
-        sample = list(page["instances"]) if page else []
-        if page and "next" in page:
+        page = self._get(path, Instances, "the instances", limit=INSTANCES_MAX)
+        facts.instances_complete &= page is not None and not page.next
+        sample = list(page.instances) if page else []
+        if page and page.next:
             filters = [{"status": status} for status in STATUSES] + [{"tag": tag} for tag in found.tags[:1]]
             for query in filters:
-                sample += self._list(path, "instances", limit=instances.LISTED_MAX, **query)
+                sample += self._list_instances(path, limit=instances.LISTED_MAX, **query)
             id = found.instance or found.host
-            if is_instance_id(id) and (instance := self._get(f"{path}/{id}")):
+            if is_instance_id(id) and (instance := self._get(f"{path}/{id}", InstanceView)):
                 sample.append(instance)
-        facts.instances += {instance["id"]: mirrors.qualified(instance) for instance in sample}.values()
+        facts.instances += {instance.id: mirrors.qualified(instance) for instance in sample}.values()
 
     def _selection(self) -> None:
         """Read the instances that the policy selects, and then its effect on those that are listed."""
@@ -553,24 +605,25 @@ class Collector:
                 query |= {"host": host.name, "locality": host.locality}
         query["site"] = facts.other_site or None
         path = _service_path(facts.target.namespace, facts.target.service, "selection")
-        facts.selection = self._get(path, "the selection", limit=INSTANCES_MAX, **query)
+        facts.selection = self._get(path, Selection, "the selection", limit=INSTANCES_MAX, **query)
         if facts.selection is None:
             return
-        for group in facts.selection["groups"]:
-            group["instances"] = list(map(mirrors.qualified, group["instances"]))
-        known = {instance["id"] for instance in facts.instances}  # these have the registered addresses
-        facts.instances += {each["id"]: each for each in facts.selected if each["id"] not in known}.values()
-        site = facts.selection.get("site")
-        ids = {instances.stored_id(each): each["id"] for each in instances.listed(facts) if each.get("site") == site}
-        if ids:
-            body = self._get(path, "the selection", limit=1, id=",".join(ids), **query) or {}
-            facts.outcomes = {ids[outcome["id"]]: outcome for outcome in body.get("outcomes", ())}
+        for group in facts.selection.groups:
+            group.instances = list(map(mirrors.qualified, group.instances))
+        known = {instance.id for instance in facts.instances}  # these have the registered addresses
+        facts.instances += {each.id: each for each in facts.selected if each.id not in known}.values()
+        site = facts.selection.site or ""
+        ids = {
+            instances.stored_id(each): each.id for each in instances.listed(facts) if instances.site_of(each) == site
+        }
+        if ids and (body := self._get(path, Selection, "the selection", limit=1, id=",".join(ids), **query)):
+            facts.outcomes = {ids[outcome.id]: outcome for outcome in body.outcomes or ()}
 
     def _locality(self, position: Position) -> str:
         """Return the locality of a position, which defaults to that of its agent."""
-        if position.locality or (body := self._get(http.path("agents"), "the agents")) is None:
+        if position.locality or (body := self._get(http.path("agents"), Agents, "the agents")) is None:
             return position.locality
-        localities = {agent["name"]: agent.get("locality") or "" for agent in body["agents"]}
+        localities = {agent.name: agent.locality for agent in body.agents}
         self._facts.unknown_host = "" if position.agent in localities else position.agent
         return localities.get(position.agent, "")
 
@@ -579,21 +632,20 @@ class Collector:
         found = self._facts.target
         if not ids:
             return
-        body = self._get(_service_path(found.namespace, found.service, "checks"), "the check results", id=",".join(ids))
+        path = _service_path(found.namespace, found.service, "checks")
+        body = self._get(path, CheckResults, "the check results", id=",".join(ids))
         if body is not None:
-            facts.results = {result["id"]: result for result in body["instances"]}
+            facts.results = {result.id: result for result in body.instances}
 
-    def _callers(self, allow_from: list[str]) -> None:
+    def _callers(self, allow_from: Iterable[str]) -> None:
         """Find the callers that do not exist. A list omits what the token may not read, so a 404 must confirm it."""
         facts = self._facts
         entries = list(dict.fromkeys(filter(None, (facts.caller, *allow_from))))
         namespaces = list(dict.fromkeys(entry.partition("/")[0] for entry in entries))[:NAMESPACES_SEARCHED_MAX]
         known: list[str] = []
         for namespace in namespaces:
-            services = self._list(
-                http.path("namespaces", namespace, "services"), "services", limit=limits.LIST_LIMIT_MAX
-            )
-            known += [f"{namespace}/{service['name']}" for service in services]
+            services = self._list_services(namespace, limits.LIST_LIMIT_MAX)
+            known += services
             if services or self._status != HTTPStatus.OK:
                 known.append(f"{namespace}/{mesh.ANY}")
         unlisted = [entry for entry in entries if entry.partition("/")[0] in namespaces and entry not in known]
@@ -601,19 +653,19 @@ class Collector:
             namespace, _, name = entry.partition("/")
             if name == mesh.ANY:
                 facts.absent_callers[entry] = []
-            elif self._get(_service_path(namespace, name)) is None and self._status == HTTPStatus.NOT_FOUND:
+            elif self._get_service(namespace, name) is None and self._status == HTTPStatus.NOT_FOUND:
                 names = [path.partition("/")[2] for path in known if path.startswith(f"{namespace}/")]
                 facts.absent_callers[entry] = [f"{namespace}/{each}" for each in target.similar(name, names)]
 
     def _identities(self) -> None:
         """Ask whether the cluster has a CA and tokens. An edge forwards the question, so it needs a leader."""
         facts = self._facts
-        if not (facts.caller and (facts.cluster or {}).get("leader")):
+        if not (facts.caller and facts.has_leader):
             return
-        with contextlib.suppress(http.Unreachable, ValueError):  # the edge may have lost its link just now
+        with contextlib.suppress(http.Unreachable):  # the edge may have lost its link just now
             response = self._send(_service_path(facts.target.namespace, facts.target.service, "identity"))
             if response.status == HTTPStatus.CONFLICT:  # a token that may only read gets 403, which says nothing
-                facts.identity_refusal = str(response.json().get("detail", ""))[:_DETAIL_CHARS_MAX]
+                facts.identity_refusal = _detail(response)
 
     def _service_names(self, namespaces: list[str]) -> None:
         own = self._facts.target.namespace
@@ -622,8 +674,16 @@ class Collector:
         local = [name for name in dict.fromkeys([*likely, *namespaces]) if not sites.is_mirror(name)]
         for namespace in local[:NAMESPACES_SEARCHED_MAX]:
             limit = limits.LIST_LIMIT_MAX if namespace == own else limits.LIST_LIMIT_DEFAULT
-            services = self._list(http.path("namespaces", namespace, "services"), "services", limit=limit)
-            self._facts.known_names += [f"{namespace}/{service['name']}" for service in services]
+            self._facts.known_names += self._list_services(namespace, limit)
+
+
+def _detail(response: http.Response) -> str:
+    """Return the reason for an error. That of the Consul API or of a proxy is the body itself."""
+    try:
+        detail = msgspec.json.decode(response.body, type=ProblemView).detail
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
+        detail = response.body.decode(errors="replace")
+    return detail.strip()[:_DETAIL_CHARS_MAX]
 
 
 def _service_path(namespace: str, service: str, *rest: str) -> str:
@@ -663,9 +723,9 @@ def inspect_host(facts: Facts, resolver: Resolver, timeout_s: float = LOOKUP_TIM
     control_lookup = lookups.get(names["control"])
     has_failed = control_lookup is not None and not control_lookup.addresses
 
-    nodes = {node["id"] for node in facts.nodes}
-    known = dns_probe.name_servers(facts.agents)
-    members = (facts.cluster or {}).get("members", ())
+    nodes = {node.id for node in facts.nodes}
+    known = dns_probe.name_servers(msgspec.to_builtins(facts.agents))
+    members = msgspec.to_builtins(facts.cluster.members) if facts.cluster else []
     external = server_list.external_urls(server_list.entries_of_json(members))
     own_edge = tuple(server for server in known if external and server.is_local and server.host not in nodes)
     may_use_nodes = not own_edge and facts.server not in external  # a load balancer passes on only the API

@@ -7,13 +7,13 @@ from dataclasses import dataclass
 from http import HTTPStatus
 from typing import Final
 
-import msgspec
-
-from discovery.api.schema.responses.holds import InstanceHolds
+from discovery.api.schema.responses.events import EventView
 from discovery.api.schema.responses.instances import InstanceView
+from discovery.api.schema.responses.resolve import ResolvedRecord, ResolvedSource
+from discovery.api.schema.responses.services import ServiceView, SiteCount
 from discovery.base import feature_levels, limits
 from discovery.base.access import mesh
-from discovery.base.conditions import OF_CLUSTER
+from discovery.base.conditions import OF_CLUSTER, Condition
 from discovery.base.naming import sites
 from discovery.base.reserved_keys import catalog_names
 from discovery.base.text import brief
@@ -32,7 +32,7 @@ from discovery.cli.explain import (
     suspects,
 )
 from discovery.cli.explain.calls import MeshReport
-from discovery.cli.explain.facts import Facts, Finding, HostResolver, Json
+from discovery.cli.explain.facts import Facts, Finding, HostResolver
 from discovery.cli.explain.instances import InstanceReport
 from discovery.cli.explain.policy import SelectionReport
 from discovery.cli.explain.projects import CallReport
@@ -108,16 +108,16 @@ class Explanation:
     verdict: str
     server: str
     rcode: str | None
-    answers: list[Json]
-    service: Json | None
+    answers: list[ResolvedRecord]
+    service: ServiceView | None
     instances: list[InstanceReport]
-    removals: list[Json]
+    removals: list[EventView]
     similar: list[str]
     findings: list[Finding]
     resolver: HostResolver | None
-    source: Json | None
+    source: ResolvedSource | None
     selection: SelectionReport | None
-    sites: list[Json]
+    sites: list[SiteCount]
     failover_site: str | None
     mesh: MeshReport | None
     call: CallReport | None
@@ -191,7 +191,7 @@ def _resolves(facts: Facts) -> bool | None:
         return bool(facts.host.name.addresses) if facts.host and facts.host.name else None
     if not facts.responses:
         return False if any(gap.status == HTTPStatus.BAD_REQUEST for gap in facts.gaps) else None
-    return any(response["rcode"] == "NOERROR" and response["answers"] for response in facts.responses.values())
+    return any(response.rcode == "NOERROR" and response.answers for response in facts.responses.values())
 
 
 def _verdict(facts: Facts, resolves: bool | None, findings: list[Finding]) -> str:
@@ -209,15 +209,15 @@ def _verdict(facts: Facts, resolves: bool | None, findings: list[Finding]) -> st
     if facts.target.kind == "outside" and facts.host and facts.host.name:
         return f"{name} resolves to {brief(facts.host.name.addresses)}, outside the cluster's zones."
     if facts.position is not None and facts.selection is not None:
-        ids = brief(dict.fromkeys(instance["id"] for instance in facts.selected))
-        return f"{name} resolves. The policy selects {ids} for {policy.describe_position(facts.selection['position'])}."
+        ids = brief(dict.fromkeys(instance.id for instance in facts.selected))
+        return f"{name} resolves. The policy selects {ids} for {policy.describe_position(facts.selection.position)}."
     codes = {finding.code for finding in findings if finding.severity == "warning"}
-    verdict = f"{name} resolves to {brief(record['data'] for record in facts.answers)}"
+    verdict = f"{name} resolves to {brief(record.data for record in facts.answers)}"
     if facts.failover_site:
         verdict += f" (failed over to the site {facts.failover_site})"
     if facts.is_answered_with_service_address:
         verdict += " (its service address)"
-    elif len((facts.selection or {}).get("groups", ())) > 1:
+    elif facts.selection and len(facts.selection.groups) > 1:
         verdict += " (each answer has one group of the split)"
     if any(code.startswith("resolver_") for code in codes) and not projects.is_in_project(facts):
         verdict += " in the cluster, but not with this host's resolver"
@@ -275,14 +275,14 @@ def _similar(facts: Facts) -> list[str]:
 
 
 def _about_server(facts: Facts) -> Iterator[Finding]:
-    cluster = facts.cluster or {}
-    if cluster.get("leader") and 0 < cluster.get("level", 0) < feature_levels.FLOOR:  # a current leader raises it
+    cluster = facts.cluster
+    if cluster and cluster.leader and 0 < cluster.level < feature_levels.FLOOR:  # a current leader raises it
         message = f"A node is older than {feature_levels.FLOOR_RELEASE}, so this explanation may be wrong."
         yield Finding("warning", "too_old", message, f"Remedy: {feature_levels.REMEDY}.")
-    for each in cluster.get("conditions", ()):
-        if each["name"] in lost_data.EDGE_REFUSALS:
-            code = "edge_token" if each["name"] == "token" else "stale"
-            yield Finding("warning", code, f"The edge {facts.server} {each['what']}.", f"Remedy: {each['remedy']}.")
+    for each in cluster.conditions if cluster else ():
+        if each.name in lost_data.EDGE_REFUSALS:
+            code = "edge_token" if each.name == "token" else "stale"
+            yield Finding("warning", code, f"The edge {facts.server} {each.what}.", f"Remedy: {each.remedy}.")
     for gap in facts.gaps:
         message = f"Cannot read {gap.what}: {gap.detail or f'status {gap.status}'}"
         if facts.refusal_note and gap.detail.startswith("cannot verify the token"):  # a revoked edge cannot ask a node
@@ -301,8 +301,8 @@ def _about_server(facts: Facts) -> Iterator[Finding]:
             yield Finding("error", "invalid_name", message, "Check the spelling.")
         else:
             yield Finding("warning", "unavailable", message, "Run discovery status, or try another --server.")
-    is_leaderless = facts.cluster is not None and not facts.cluster["leader"]
-    is_stale = any(response["stale"] for response in facts.responses.values())
+    is_leaderless = facts.cluster is not None and not facts.cluster.leader
+    is_stale = any(response.stale for response in facts.responses.values())
     if is_leaderless or is_stale or facts.staleness_ms >= limits.STALE_AFTER_S * 1000:
         yield Finding(
             "warning",
@@ -316,28 +316,30 @@ def _about_server(facts: Facts) -> Iterator[Finding]:
 
 def _about_hosts(facts: Facts, resolves: bool | None) -> list[Finding]:
     """Return the conditions of the server and the instances' hosts. A missing instance could be on any host."""
-    own = {(facts.cluster or {}).get("node"), *(instance.get("host") for instance in facts.instances)}
+    own = {instance.host for instance in facts.instances}
+    if facts.cluster is not None:
+        own.add(facts.cluster.node)
     findings = []
     for host in sorted(facts.conditions, key=lambda host: host not in own):
         for condition in facts.conditions[host]:
-            if condition["name"] in lost_data.EDGE_REFUSALS:  # see _about_server
+            if condition.name in lost_data.EDGE_REFUSALS:  # see _about_server
                 continue
-            is_own_problem = host in own and condition["kind"] == "problem" and condition["name"] not in OF_CLUSTER
-            may_explain_absence = not resolves and condition["name"] in _REGISTERING
+            is_own_problem = host in own and condition.kind == "problem" and condition.name not in OF_CLUSTER
+            may_explain_absence = not resolves and condition.name in _REGISTERING
             if is_own_problem or may_explain_absence:
                 findings.append(_about_condition(host, condition))
     return list(dict.fromkeys(findings))[:CONDITIONS_MAX]
 
 
-def _about_condition(host: str, condition: Json) -> Finding:
+def _about_condition(host: str, condition: Condition) -> Finding:
     """Describe a condition. One about refused containers quotes only the first, which may be of any service."""
-    message = f"The host {host} {condition['what']}."
-    remedy = f"Remedy: {condition['remedy']}."
-    if condition["name"] == "container_labels":
+    message = f"The host {host} {condition.what}."
+    remedy = f"Remedy: {condition.remedy}."
+    if condition.name == "container_labels":
         message = f"The host {host} has refused containers because of their labels. They may belong to other services."
         remedy = f"The log on {host} ({_LOG}) names each container and its error."
-    elif condition["name"] == "registration":
-        message = f"This may concern only other services: the host {host} {condition['what']}."
+    elif condition.name == "registration":
+        message = f"This may concern only other services: the host {host} {condition.what}."
     return Finding("warning", "host_condition", message, remedy)
 
 
@@ -362,7 +364,7 @@ def _about_name(facts: Facts, resolves: bool | None, names: list[str]) -> Iterat
     elif facts.rcode == "REFUSED" and target.kind == "query":
         remedy = "Remove IgnoreCheckIDs from it, or use GET /v1/query/NAME/execute."
         yield Finding("error", "query_refused", "The prepared query has an option that DNS cannot apply.", remedy)
-    elif facts.rcode == "SERVFAIL" and any("zone" in response for response in facts.responses.values()):
+    elif facts.rcode == "SERVFAIL" and any(response.zone for response in facts.responses.values()):
         remedy = "Change the instance address, external name or static record that leads back to the name."
         yield Finding("error", "cname_loop", "The name leads into a loop of CNAMEs.", remedy)
     elif facts.rcode == "SERVFAIL":
@@ -377,7 +379,7 @@ def _about_name(facts: Facts, resolves: bool | None, names: list[str]) -> Iterat
     elif facts.named_containers == []:
         message = f"No registered container has the name {facts.typed_alias}."
         yield Finding("error", "no_instance", message, "Start that container.")
-    elif facts.service_missing or (facts.service and not facts.service["instances"] and _is_headless(facts)):
+    elif facts.service_missing or (facts.service and not facts.service.instances and _is_headless(facts)):
         if not facts.is_away:
             yield _no_instances(facts, guess)
     elif facts.service and facts.instances_complete and _is_headless(facts):
@@ -386,14 +388,14 @@ def _about_name(facts: Facts, resolves: bool | None, names: list[str]) -> Iterat
 
 def _no_site(facts: Facts) -> Finding:
     site = facts.other_site
-    own = (facts.cluster or {})["datacenter"]
+    own = facts.cluster.datacenter if facts.cluster else ""
     message = f"The datacenter is {own}, and no instance of {facts.target.path} is mirrored from {site}."
     known = f"It is mirrored from {brief(facts.sites)}. " if facts.sites else ""
     return Finding("error", "datacenter", message, f"{known}Correct the name, or run: discovery sync status")
 
 
 def _is_headless(facts: Facts) -> bool:
-    return facts.service is not None and facts.service["type"] == "headless"
+    return facts.service is not None and facts.service.type == "headless"
 
 
 def _outside(facts: Facts, resolves: bool | None) -> Finding:
@@ -415,7 +417,7 @@ def _outside(facts: Facts, resolves: bool | None) -> Finding:
 def _about_maintenance(facts: Facts) -> Iterator[Finding]:
     """Yield the hosts in maintenance on which the service had instances, unless a registered one shows that."""
     hosts = facts.maintenance_hosts
-    if not hosts or any("host_maintenance" in each.get("holds", ()) for each in facts.instances):
+    if not hosts or any("host_maintenance" in (each.holds or ()) for each in facts.instances):
         return
     message = f"The service {facts.target.path} {holds.describe_absence(hosts, is_partly=not facts.is_away)}."
     command = holds.end_maintenance_command(hosts[0])
@@ -427,10 +429,10 @@ def _about_crashes(facts: Facts) -> Iterator[Finding]:
     if not facts.crashes:
         return
     path = facts.target.path
-    last = next(event for event in reversed(facts.events) if event.get("planned") is False)
+    last = next(event for event in reversed(facts.events) if event.planned is False)
     message = (
         f"The service {path} has crashed {facts.crashes:,} times in a row. "
-        f"The last to fail was {last['id']}, at {last['time']} ({last['detail'] or last['kind']})."
+        f"The last to fail was {last.id}, at {last.time} ({last.detail or last.kind})."
     )
     remedy = f"Read the log of that instance. Once it is fixed, end the alert with: discovery service dismiss {path}"
     yield Finding("warning", "crash_loop", message, remedy)
@@ -439,7 +441,7 @@ def _about_crashes(facts: Facts) -> Iterator[Finding]:
 def _about_failed_container(facts: Facts) -> Iterator[Finding]:
     """Yield the cause of a crash that the cluster itself can bring about."""
     removals = [] if facts.instances or facts.is_away else instances.removals(facts)
-    if removals and removals[0]["kind"] == "container_died" and removals[0].get("planned") is False:
+    if removals and removals[0].kind == "container_died" and removals[0].planned is False:
         message = (
             'If the log of the last container says "Cannot assign requested address", its server may bind to the '
             "service's name, which need not resolve to an address of that container."
@@ -456,18 +458,18 @@ def _no_instances(facts: Facts, guess: str) -> Finding:
     if not removals:
         state = "is not registered"
         if facts.service:
-            has_only_address = facts.service.get("revision") == 0
+            has_only_address = facts.service.revision == 0
             state = "has no instances" if has_only_address else "has settings, but no instances"
         remedy = f"{guess}To register an instance: {register}"
         if is_in_project:
             remedy = guess + start
-        elif any(each["name"] == "container_labels" for raised in facts.conditions.values() for each in raised):
+        elif any(each.name == "container_labels" for raised in facts.conditions.values() for each in raised):
             remedy = f"{guess}If it is a container, run {_LOG} on its host. Otherwise, run: {register}"
         return Finding("error", "no_service", f"The service {target.path} {state}.", remedy)
     event = removals[0]
     deregistration = ("was deregistered", f"Register it again: {register}")
-    if event.get("planned") is False:
-        deregistration = (f"was lost ({event['detail'] or 'no cause given'})", "Read its log, and start it again.")
+    if event.planned is False:
+        deregistration = (f"was lost ({event.detail or 'no cause given'})", "Read its log, and start it again.")
     reason, remedy = {
         "expired": (
             "expired without a heartbeat",
@@ -479,10 +481,10 @@ def _no_instances(facts: Facts, guess: str) -> Finding:
         "check_failed": ("was removed by a failing check", "Fix the service and register it again."),
         "container_died": ("was removed when its container stopped", "Start the container."),
         "revoked": ("lost its lease", f"Register it again: {register}"),
-    }.get(event["kind"], deregistration)
-    if is_in_project and (event["kind"] == "expired" or event.get("planned") is not False):
+    }.get(event.kind, deregistration)
+    if is_in_project and (event.kind == "expired" or event.planned is not False):
         remedy = start
-    message = f"The service {target.path} has no instances. The last one, {event['id']}, {reason} at {event['time']}."
+    message = f"The service {target.path} has no instances. The last one, {event.id}, {reason} at {event.time}."
     return Finding("error", "all_removed", message, remedy)
 
 
@@ -493,11 +495,11 @@ def _no_match(facts: Facts) -> Iterator[Finding]:
     causes = {(instances.mismatch(facts, instance) or ("",))[0] for instance in named}
     if not named:
         wanted = target.instance or target.host
-        known = sorted({item["id"] if target.instance else instances.label(item) for item in facts.instances})
+        known = sorted({item.id if target.instance else instances.label(item) for item in facts.instances})
         remedy = f"Its instances are {brief(dict.fromkeys([*similar(wanted, known), *known]))}."
         yield Finding("error", "no_instance", f"The service {target.path} has no instance {wanted}.", remedy)
     elif causes == {"no_port"}:
-        ports = sorted({f"_{p['name']}._{p['protocol']}" for item in named for p in item["ports"] if p["name"]})
+        ports = sorted({f"_{p.name}._{p.protocol}" for item in named for p in item.ports if p.name})
         message = f"No instance has a {target.protocol} port named {target.port}."
         remedy = f"The named ports are {brief(ports)}." if ports else f"Register with --port {target.port}=NUMBER."
         if f"_{mesh.PORT_PREFIX}{target.port}._{target.protocol}" in ports:
@@ -508,10 +510,10 @@ def _no_match(facts: Facts) -> Iterator[Finding]:
         yield _no_tag(facts, named)
 
 
-def _no_tag(facts: Facts, named: list[Json]) -> Finding:
+def _no_tag(facts: Facts, named: list[InstanceView]) -> Finding:
     """Return a finding that names the tags that no instance has, or else their combination."""
     target = facts.target
-    tags = sorted({tag for instance in named for tag in instance["tags"]})
+    tags = sorted({tag for instance in named for tag in instance.tags})
     remedy = f"The tags in use are {brief(tags)}." if tags else "No instance has any tag. Leave the tag out."
     if unused := target.tags if target.consul_zone else instances.missing_tags(target, tags):
         message = f"No instance matches the tag {brief(unused)}."
@@ -524,8 +526,8 @@ def _no_tag(facts: Facts, named: list[Json]) -> Finding:
 def _about_source(facts: Facts) -> Iterator[Finding]:
     if (source := facts.source) is None:
         return
-    name = source["name"].removesuffix(".")
-    if source["kind"] == "alias":
+    name = source.name.removesuffix(".")
+    if source.kind == "alias":
         kind = "wildcard alias" if name.startswith("*.") else "alias"
         yield Finding("note", "alias", f"The name matches the {kind} {name} of the service {facts.target.path}.")
     else:
@@ -536,30 +538,30 @@ def _about_settings(facts: Facts) -> Iterator[Finding]:
     service = facts.service
     if service is None:
         return
-    if service["type"] == "external":
-        message = f"The service is external: a CNAME to {service['external_name']}."
+    if service.type == "external":
+        message = f"The service is external: a CNAME to {service.external_name}."
         if facts.rcode == "NXDOMAIN" and facts.answers:
-            remedy = f"Run: discovery explain {service['external_name']}"
+            remedy = f"Run: discovery explain {service.external_name}"
             yield Finding("error", "external", f"{message} That name does not exist.", remedy)
         else:
             remedy = "If that name is outside the cluster's zones, most clients need nodes with --dns-forward."
             yield Finding("note", "external", message, remedy)
-    elif service["type"] == "virtual":
-        message = f"The service is virtual: it resolves to {brief(service['virtual_ips'])}, whatever its instances do."
+    elif service.type == "virtual":
+        message = f"The service is virtual: it resolves to {brief(service.virtual_ips)}, whatever its instances do."
         yield Finding("note", "virtual", message)
-    if service["publish_not_ready"]:
+    if service.publish_not_ready:
         yield Finding("note", "publish_not_ready", "publish_not_ready is set: DNS includes not_ready instances.")
-    if service.get("braked"):
-        message = f"min_healthy keeps {service['braked']} expired instance(s) in DNS. They may be dead."
+    if service.braked:
+        message = f"min_healthy keeps {service.braked} expired instance(s) in DNS. They may be dead."
         yield Finding("warning", "brake", message, "Restart their heartbeats, deregister them, or lower min_healthy.")
-    if networks := sorted({name for instance in facts.instances for name in instance.get("networks", ()) if name}):
+    if networks := sorted({name for instance in facts.instances for name in instance.networks or () if name}):
         message = f"The answer depends on the client's network ({brief(networks)})."
         yield Finding("note", "networks", message, "Use --from IP to see the answer for another client.")
-    labels = {result["consul"]["service"] for result in facts.results.values() if result.get("consul")}
-    if service["dns"] and (renamed := sorted(name for name in labels if name.lower() != service["name"])):
-        message = f"The Consul service {brief(renamed)} is {service['dns'][0]} in the main zone."
+    labels = {result.consul.service for result in facts.results.values() if result.consul}
+    if service.dns and (renamed := sorted(name for name in labels if name.lower() != service.name)):
+        message = f"The Consul service {brief(renamed)} is {service.dns[0]} in the main zone."
         yield Finding("note", "consul_label", message)
-    if node_meta := (facts.subject or {}).get("Service", {}).get("NodeMeta"):
+    if facts.query and (node_meta := facts.query.node_meta):
         pairs = brief(f"{key}={value}" for key, value in node_meta.items())
         yield Finding("note", "node_meta", f"The query also requires the node metadata {pairs}.")
 
@@ -574,22 +576,21 @@ def _about_instances(facts: Facts, reports: list[InstanceReport], resolves: bool
         phrase, remedy = _CAUSES[cause]
         at_least = "At least " if len(reports) == instances.LISTED_MAX else ""
         message = f"{at_least}{count} instances are {phrase}." if count > 1 else f"Instance {first.id} {first.reason}"
-        in_consul = facts.results.get(first.id, {}).get("consul") or {}
-        consul_id = shlex.quote(in_consul.get("id", first.id))
+        result = facts.results.get(first.id)
+        consul_id = shlex.quote(result.consul.id if result and result.consul else first.id)
         remedy = remedy.format(instance=f"{facts.target.path}/{first.id}", consul_id=consul_id)
-        instance = next(each for each in facts.instances if each["id"] == first.id)
+        instance = next(each for each in facts.instances if each.id == first.id)
         if cause == "inactive":
-            names = (instance["namespace"], instance["service"], instance.get("host") or "HOST")
-            if instance["priority"] and instances.has_active(facts):
+            names = (instance.namespace, instance.service, instance.host or "HOST")
+            if instance.priority and instances.has_active(facts):
                 continue  # a standby
             remedy = f"Remedy: {copies.ways_out(*names, has_active_copy=instances.has_active(facts))}."
-        elif kinds := [kind for kind in instance.get("holds", ()) if kind != "weight"]:
-            view = msgspec.convert(instance, InstanceView)
-            remedy = "Run: " + " && ".join(holds.end_command(kind, view) for kind in kinds)
+        elif kinds := [kind for kind in instance.holds or () if kind != "weight"]:
+            remedy = "Run: " + " && ".join(holds.end_command(kind, instance) for kind in kinds)
         elif cause == "not_ready" and instances.is_tracked(instance):
             remedy = "On a container's host, docker inspect or podman inspect shows why its HEALTHCHECK fails, and "
             remedy += f"{_LOG} why a check label does."
-            if has_none_in_dns and PROJECT not in instance["meta"]:
+            if has_none_in_dns and PROJECT not in instance.meta:
                 remedy += (
                     " A check that calls its own service's name cannot pass, because DNS has only ready instances. "
                     f"Let it call localhost, or run: discovery service set {facts.target.path} --publish-not-ready"
@@ -599,13 +600,12 @@ def _about_instances(facts: Facts, reports: list[InstanceReport], resolves: bool
 
 def _about_holds(facts: Facts) -> Iterator[Finding]:
     """Yield the holds that no status shows: weights, and those of instances that are not registered."""
-    named = [each for each in facts.holds if facts.target.instance in ("", each["id"])]
-    hidden = [each for each in named if "weight" in each["holds"] or not each["is_registered"]]
+    named = [each for each in facts.holds if facts.target.instance in ("", each.id)]
+    hidden = [each for each in named if "weight" in each.holds or not each.is_registered]
     for each in hidden[:REMOVALS_MAX]:
-        subject = f"Instance {each['id']}" if each["is_registered"] else f"Instance {each['id']} is not registered, but"
-        held = msgspec.convert(each, InstanceHolds)
-        remedy = "To end it: " + "; ".join(holds.end_command(kind, held) for kind in held.holds)
-        kinds = holds.describe(held.holds, held.weight)
+        subject = f"Instance {each.id}" if each.is_registered else f"Instance {each.id} is not registered, but"
+        remedy = "To end it: " + "; ".join(holds.end_command(kind, each) for kind in each.holds)
+        kinds = holds.describe(each.holds, each.weight)
         yield Finding("note", "hold", f"{subject} has an operator's hold: {kinds}.", remedy)
 
 

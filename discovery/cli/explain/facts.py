@@ -1,8 +1,21 @@
 """The facts that a diagnosis is based on, and the findings that it yields. No I/O."""
 
 from dataclasses import dataclass, field
-from typing import Any, Literal
+from typing import Literal
 
+import msgspec
+
+from discovery.api.schema.responses.agents import AgentView
+from discovery.api.schema.responses.check_results import InstanceResults
+from discovery.api.schema.responses.cluster import Cluster
+from discovery.api.schema.responses.events import EventView
+from discovery.api.schema.responses.holds import InstanceHolds
+from discovery.api.schema.responses.instances import InstanceView
+from discovery.api.schema.responses.resolve import Resolved, ResolvedRecord, ResolvedSource
+from discovery.api.schema.responses.selection import Selection, SelectionOutcome
+from discovery.api.schema.responses.services import ServiceView, SiteCount
+from discovery.base.conditions import Condition
+from discovery.base.reserved_keys.overlay_blocks import OverlayHosts
 from discovery.base.service_settings import RULES
 from discovery.base.traffic.name_servers import NameServer
 from discovery.base.traffic.reach import Viewpoint
@@ -10,8 +23,15 @@ from discovery.base.traffic.selection import Position
 from discovery.cli.explain.obstacles import Fleet
 from discovery.cli.explain.target import Target
 
-Json = dict[str, Any]
-"""An object as the HTTP API returns it."""
+
+class QuerySelector(msgspec.Struct, rename="pascal"):
+    """What a prepared query of the Consul API selects."""
+
+    service: str
+    only_passing: bool = False
+    tags: tuple[str, ...] | None = None
+    node_meta: dict[str, str] | None = None
+    service_meta: dict[str, str] | None = None
 
 
 @dataclass(frozen=True)
@@ -84,7 +104,8 @@ class Facts:
         crashes: the crashes in a row, if the service is in a crash loop.
         maintenance_hosts: the hosts in maintenance that have, or had, instances of the service.
         is_away: those hosts are the only reason why it has no instances.
-        subject: the Consul node or prepared query. ``subject_missing`` confirms that it does not exist.
+        query: what the prepared query selects.
+        subject_missing: the server confirmed that the Consul node or the prepared query does not exist.
         known_names: the services (``NAMESPACE/SERVICE``), nodes or queries among which to look for similar names.
         source: the alias or static record that answers for the name.
         position: the position that the user gave. ``unknown_host`` is its host if no such agent exists.
@@ -116,53 +137,53 @@ class Facts:
     target: Target
     zone: str
     server: str = ""
-    cluster: Json | None = None
+    cluster: Cluster | None = None
     staleness_ms: int = 0
-    responses: dict[str, Json] = field(default_factory=dict)
-    nodes: list[Json] = field(default_factory=list)
+    responses: dict[str, Resolved] = field(default_factory=dict)
+    nodes: list[InstanceView] = field(default_factory=list)
     consul_zone_served: bool | None = None
     datacenter: str = ""
-    service: Json | None = None
+    service: ServiceView | None = None
     service_missing: bool = False
-    instances: list[Json] = field(default_factory=list)
+    instances: list[InstanceView] = field(default_factory=list)
     instances_complete: bool = True
-    results: dict[str, Json] = field(default_factory=dict)
-    events: list[Json] = field(default_factory=list)
+    results: dict[str, InstanceResults] = field(default_factory=dict)
+    events: list[EventView] = field(default_factory=list)
     crashes: int = 0
     maintenance_hosts: list[str] = field(default_factory=list)
     is_away: bool = False
-    holds: list[Json] = field(default_factory=list)  # those of the service, also without an instance
-    subject: Json | None = None
+    holds: list[InstanceHolds] = field(default_factory=list)  # those of the service, also without an instance
+    query: QuerySelector | None = None
     subject_missing: bool = False
     known_names: list[str] = field(default_factory=list)
     gaps: list[Gap] = field(default_factory=list)
     host: HostResolver | None = None
-    source: Json | None = None
+    source: ResolvedSource | None = None
     position: Position | None = None
     unknown_host: str = ""
-    selection: Json | None = None
-    outcomes: dict[str, Json] = field(default_factory=dict)
-    sites: dict[str, Json] = field(default_factory=dict)
+    selection: Selection | None = None
+    outcomes: dict[str, SelectionOutcome] = field(default_factory=dict)
+    sites: dict[str, SiteCount] = field(default_factory=dict)
     stale_syncs: dict[str, str] = field(default_factory=dict)
     caller: str = ""
     absent_callers: dict[str, list[str]] = field(default_factory=dict)
     identity_refusal: str = ""
-    conditions: dict[str, list[Json]] = field(default_factory=dict)
+    conditions: dict[str, list[Condition]] = field(default_factory=dict)
     refusal_note: str = ""
-    agents: list[Json] = field(default_factory=list)
+    agents: list[AgentView] = field(default_factory=list)
     fleet: Fleet = field(default_factory=Fleet)
     viewpoint: Viewpoint | None = None
     is_answer_for_position: bool = False
     cluster_address: str = ""
     typed_service_address: str = ""
     has_service_addresses: bool = False
-    overlay: Json | None = None
-    caller_instances: list[Json] = field(default_factory=list)
+    overlay: OverlayHosts | None = None
+    caller_instances: list[InstanceView] = field(default_factory=list)
     calling_host: str = ""
     typed_name: str = ""
     typed_port: int = 0
     typed_alias: str = ""
-    named_containers: list[Json] | None = None
+    named_containers: list[InstanceView] | None = None
     projects_with_name: list[str] = field(default_factory=list)
     is_bare_in_project: bool = False
     environment: str = ""
@@ -170,23 +191,39 @@ class Facts:
     @property
     def may_get_service_address(self) -> bool:
         """Whether the name is of the kind that gets a service address, and the service or the cluster asks for one."""
-        target, service = self.target, self.service or {}
+        target, service = self.target, self.service
         selects_instances = target.host or target.instance or target.tags or target.port or self.named_containers
         is_elsewhere = target.consul_zone or target.in_clusterset or self.other_site
-        if target.kind != "service" or selects_instances or is_elsewhere or "address" not in service:
+        if target.kind != "service" or selects_instances or is_elsewhere or service is None:
             return False
-        return bool(self.has_service_addresses or service["service_address"] or self.service_address)
+        return bool(self.has_service_addresses or service.service_address or self.service_address)
 
     @property
     def service_address(self) -> str:
         """The service address with which DNS answers some callers, or an empty string."""
-        service = self.service or {}
-        return "" if service.get("address_obstacle") else service.get("address") or ""
+        if self.service is None or self.service.address_obstacle:
+            return ""
+        return self.service.address or ""
+
+    @property
+    def service_type(self) -> str:
+        """The type of the service, or an empty string if it is unknown."""
+        return self.service.type if self.service else ""
+
+    @property
+    def active_host(self) -> str | None:
+        """That setting of the service."""
+        return self.service.active_host if self.service else None
+
+    @property
+    def has_leader(self) -> bool:
+        """Whether the server is known to have contact with a leader."""
+        return bool(self.cluster and self.cluster.leader)
 
     @property
     def is_answered_with_service_address(self) -> bool:
         """Whether this caller gets the service address."""
-        return any(record["data"] == self.service_address for record in self.answers if record["type"] == "A")
+        return any(record.data == self.service_address for record in self.answers if record.type == "A")
 
     @property
     def caller_host(self) -> str:
@@ -196,7 +233,7 @@ class Facts:
     @property
     def other_site(self) -> str:
         """The site that the name of a service or instance selects, unless it is the server's own."""
-        own = (self.cluster or {}).get("datacenter")
+        own = self.cluster.datacenter if self.cluster else ""
         site = self.target.site or self.target.datacenter
         return site if own and self.target.kind == "service" and site != own.lower() else ""
 
@@ -208,20 +245,34 @@ class Facts:
     @property
     def may_fail_over(self) -> bool:
         """Whether a failover list applies to the name, or would if the service had one."""
-        return self._is_selected and not self.other_site and (self.service or {}).get("type") != "external"
+        return self._is_selected and not self.other_site and self.service_type != "external"
 
     @property
     def failover_site(self) -> str:
         """The site that the name has failed over to, or an empty string."""
-        return "" if self.other_site else (self.selection or {}).get("site") or ""
+        if self.other_site or self.selection is None:
+            return ""
+        return self.selection.site or ""
 
     @property
-    def policy(self) -> Json:
-        """The policy settings of the service. They are empty if it has no rule."""
-        service = self.service or {}
-        if all(rule.is_default(service.get(rule.name)) for rule in RULES):
+    def policy(self) -> dict[str, object]:
+        """The policy settings of the service, to print them. They are empty if it has no rule."""
+        if self.service is None:
             return {}
-        return {rule.name: service[rule.name] for rule in RULES if rule.name in service}
+        settings = msgspec.structs.asdict(self.service)
+        if all(rule.is_default(settings[rule.name]) for rule in RULES):
+            return {}
+        return {rule.name: settings[rule.name] for rule in RULES}
+
+    @property
+    def prefer(self) -> tuple[str, ...]:
+        """The tiers that the service prefers."""
+        return self.service.prefer if self.service else ()
+
+    @property
+    def failover(self) -> tuple[str, ...]:
+        """The failover list of the service."""
+        return self.service.failover if self.service else ()
 
     @property
     def policy_applies(self) -> bool:
@@ -231,7 +282,7 @@ class Facts:
     @property
     def has_suspects(self) -> bool:
         """Whether any of the known instances is suspect."""
-        return any("suspect" in instance for instance in self.instances)
+        return any(instance.suspect for instance in self.instances)
 
     @property
     def needs_selection(self) -> bool:
@@ -245,21 +296,22 @@ class Facts:
         if target.in_clusterset or (target.consul_zone and self.other_site):
             return False
         lists_instances = target.tags or (target.consul_zone and target.types == ("SRV",))
-        is_virtual = (self.service or {}).get("type") == "virtual" and not lists_instances
+        is_virtual = self.service_type == "virtual" and not lists_instances
         return target.kind == "service" and not (target.host or target.instance or is_virtual)
 
     @property
-    def selected(self) -> list[Json]:
+    def selected(self) -> list[InstanceView]:
         """The instances of all groups of the selection; only the first ones of a huge group."""
-        return [instance for group in (self.selection or {}).get("groups", ()) for instance in group["instances"]]
+        groups = self.selection.groups if self.selection else []
+        return [instance for group in groups for instance in group.instances]
 
     @property
-    def answers(self) -> list[Json]:
+    def answers(self) -> list[ResolvedRecord]:
         """The records of all responses. A CNAME is listed once."""
-        records = (record for response in self.responses.values() for record in response["answers"])
-        return list({(record["name"], record["type"], record["data"]): record for record in records}.values())
+        records = (record for response in self.responses.values() for record in response.answers)
+        return list({(record.name, record.type, record.data): record for record in records}.values())
 
     @property
     def rcode(self) -> str | None:
         """The response code of the first query."""
-        return next((str(response["rcode"]) for response in self.responses.values()), None)
+        return next((response.rcode for response in self.responses.values()), None)

@@ -3,13 +3,14 @@
 from collections.abc import Iterable, Iterator
 from typing import Final
 
+from discovery.api.schema.responses.instances import InstanceView
 from discovery.base.config.addresses import parse_ip
 from discovery.base.model import is_host_name
 from discovery.base.naming.private_names import SHORT_NAMES_DOMAIN
 from discovery.base.syntax import inputs
 from discovery.base.text import brief
 from discovery.cli.explain import instances
-from discovery.cli.explain.facts import Facts, Finding, HostResolver, Json, Lookup
+from discovery.cli.explain.facts import Facts, Finding, HostResolver, Lookup
 
 DNS_PORT: Final = 53
 RESOLVED_STUBS: Final = frozenset({"127.0.0.53", "127.0.0.54"})
@@ -36,7 +37,7 @@ def diagnose(facts: Facts) -> Iterator[Finding]:
     zone = facts.target.consul_zone or facts.zone
     ours = _our_addresses(facts)
     theirs = _canonical(host.name.addresses if host.name else ())
-    nodes = _canonical(address for node in facts.nodes for address in node["addresses"])
+    nodes = _canonical(address for node in facts.nodes for address in node.addresses)
     control = _canonical(host.control.addresses)
     is_selectable = facts.policy_applies and theirs and _belong_to(facts, theirs, instances.candidates(facts))
     is_ours = ours & theirs or is_selectable or facts.service_address in theirs
@@ -58,10 +59,10 @@ def _canonical(addresses: Iterable[str]) -> set[str]:
 
 
 def _our_addresses(facts: Facts) -> set[str]:
-    return _canonical(record["data"] for record in facts.answers if record["type"] in ("A", "AAAA"))
+    return _canonical(record.data for record in facts.answers if record.type in ("A", "AAAA"))
 
 
-def _addresses_of(facts: Facts, members: list[Json]) -> set[str]:
+def _addresses_of(facts: Facts, members: list[InstanceView]) -> set[str]:
     """Return the addresses that this host gets for some instances."""
     return _canonical(address for instance in members for address in instances.reach(facts, instance).addresses)
 
@@ -74,21 +75,20 @@ def _agree(facts: Facts, ours: set[str], theirs: set[str]) -> bool:
         return bool(facts.answers) == bool(theirs)  # a CNAME that leaves our zones can have any address
     if facts.policy_applies:
         return bool(theirs) and _can_be_selected(facts, theirs - ours)
-    registered = _addresses_of(facts, [instance for instance in facts.instances if instance["status"] == "ready"])
-    is_partial = facts.service is not None and facts.service["ready"] > len(ours)
+    registered = _addresses_of(facts, [instance for instance in facts.instances if instance.status == "ready"])
+    is_partial = facts.service is not None and facts.service.ready > len(ours)
     may_be_another_part = is_partial and (theirs <= registered or not facts.instances_complete)
     return bool(theirs) and (theirs <= ours or may_be_another_part)
 
 
 def _can_be_selected(facts: Facts, addresses: set[str]) -> bool:
     """Return whether another answer under the policy can have these addresses, for example from another group."""
-    groups = (facts.selection or {}).get("groups")
-    if groups is None:
+    if facts.selection is None:
         return not facts.instances_complete or _belong_to(facts, addresses, instances.candidates(facts))
-    return any("next" in group for group in groups) or _belong_to(facts, addresses, facts.selected)
+    return any(group.next for group in facts.selection.groups) or _belong_to(facts, addresses, facts.selected)
 
 
-def _belong_to(facts: Facts, addresses: set[str], members: list[Json]) -> bool:
+def _belong_to(facts: Facts, addresses: set[str], members: list[InstanceView]) -> bool:
     """Return whether the instances have all these addresses. One with a host name can have any address."""
     known = _addresses_of(facts, members)
     return addresses <= known or any(map(is_host_name, known))
@@ -96,10 +96,10 @@ def _belong_to(facts: Facts, addresses: set[str], members: list[Json]) -> bool:
 
 def _is_from_elsewhere(facts: Facts, addresses: set[str]) -> bool:
     """Return whether an agent at another position can give these addresses."""
-    if not (addresses and facts.selection and facts.policy.get("prefer")):
+    if not (addresses and facts.selection and facts.prefer):
         return False
-    others = {id for id, outcome in facts.outcomes.items() if outcome["rule"] not in (None, "locality")}
-    members = [instance for instance in instances.candidates(facts) if instance["id"] not in others]
+    others = {id for id, outcome in facts.outcomes.items() if outcome.rule not in (None, "locality")}
+    members = [instance for instance in instances.candidates(facts) if instance.id not in others]
     return not facts.instances_complete or _belong_to(facts, addresses, members)
 
 
@@ -132,10 +132,10 @@ def _differs(facts: Facts, lookup: Lookup, ours: set[str]) -> Finding:
 def _endpoints(facts: Facts) -> list[tuple[str, int]]:
     """Return the DNS addresses that the nodes advertise."""
     return [
-        (node["addresses"][0], port["port"])
+        (node.addresses[0], port.port)
         for node in facts.nodes
-        for port in node["ports"]
-        if (port["name"], port["protocol"]) == ("dns", "udp")
+        for port in node.ports
+        if (port.name, port.protocol) == ("dns", "udp")
     ]
 
 

@@ -7,14 +7,47 @@ prepared queries, to which only the rule for suspects applies.
 from collections.abc import Iterator
 from dataclasses import dataclass
 
+import msgspec
+
+from discovery.api.schema.responses.instances import InstanceView
+from discovery.api.schema.responses.selection import PositionView, SelectionGroup, SelectionOutcome, SelectionStep
 from discovery.base.text import brief
 from discovery.base.traffic.selection import Position, select
 from discovery.base.traffic.selection_outcome import outcomes
 from discovery.cli.explain import instances
-from discovery.cli.explain.facts import Facts, Finding, Json
+from discovery.cli.explain.facts import Facts, Finding
 from discovery.cli.explain.target import similar
-from discovery.client.instance import Instance, seen_from
+from discovery.client.instance import seen_from
 from discovery.client.service_state import ServiceSettings
+
+
+@dataclass(frozen=True)
+class GroupReport:
+    """A group of the selection, without its instances."""
+
+    tag: str | None
+    percent: float
+    tier: str | None
+    size: int
+
+
+@dataclass(frozen=True)
+class Placement:
+    """The result of a policy for one instance.
+
+    Args:
+        tags: those of its groups.
+        percent: its share of the traffic.
+        rule: the one that left it out.
+    """
+
+    id: str
+    host: str
+    locality: str
+    selected: bool
+    tags: list[str]
+    percent: float
+    rule: str | None
 
 
 @dataclass(frozen=True)
@@ -23,18 +56,15 @@ class SelectionReport:
 
     Args:
         policy: the settings of the service that make up its policy.
-        position: the ``host`` and ``locality`` of the client.
-        groups: the ``tag``, ``percent``, ``tier`` and ``size`` of each group.
-        steps: the ``rule`` and the ``detail`` of each step.
-        instances: for each listed instance, its ``id``, ``host`` and ``locality``, whether it is ``selected``, the
-            ``tags`` of its groups, its ``percent`` of the traffic, and the ``rule`` that left it out.
+        position: that of the client.
+        instances: the listed ones.
     """
 
-    policy: Json
-    position: Json
-    groups: list[Json]
-    steps: list[Json]
-    instances: list[Json]
+    policy: dict[str, object]
+    position: PositionView
+    groups: list[GroupReport]
+    steps: list[SelectionStep]
+    instances: list[Placement]
 
 
 def report(facts: Facts) -> SelectionReport | None:
@@ -43,40 +73,39 @@ def report(facts: Facts) -> SelectionReport | None:
         return None
     return SelectionReport(
         policy=facts.policy,
-        position=facts.selection["position"],
-        groups=[{key: group[key] for key in ("tag", "percent", "tier", "size")} for group in facts.selection["groups"]],
-        steps=facts.selection["steps"],
-        instances=[_placement(instance, facts.outcomes.get(instance["id"])) for instance in instances.listed(facts)],
+        position=facts.selection.position,
+        groups=[GroupReport(group.tag, group.percent, group.tier, group.size) for group in facts.selection.groups],
+        steps=facts.selection.steps,
+        instances=[_placement(instance, facts.outcomes.get(instance.id)) for instance in instances.listed(facts)],
     )
 
 
-def _placement(instance: Json, outcome: Json | None) -> Json:
-    result = outcome or {"tags": [], "percent": 0, "rule": None}
+def _placement(instance: InstanceView, outcome: SelectionOutcome | None) -> Placement:
+    place = instance.id, instance.host or "", instance.locality or ""
+    if outcome is None:
+        return Placement(*place, selected=False, tags=[], percent=0, rule=None)
+    return Placement(*place, outcome.rule is None, outcome.tags, outcome.percent, outcome.rule)
+
+
+def query_outcomes(facts: Facts, default_min_healthy_ppm: int) -> dict[str, SelectionOutcome]:
+    """Return the outcome for each candidate of a prepared query, by ID."""
+    settings = ServiceSettings.from_json(msgspec.to_builtins(facts.service or {})).with_default(default_min_healthy_ppm)
+    candidates = seen_from(facts.viewpoint, list(map(instances.for_client, instances.candidates(facts))))
+    decision, _ = select(candidates, None, Position(), settings.min_healthy_ppm or 0)
+    results = outcomes(candidates, decision, {}, None, Position())
     return {
-        "id": instance["id"],
-        "host": instance.get("host", ""),
-        "locality": instance.get("locality", ""),
-        "selected": outcome is not None and outcome["rule"] is None,
-        **{key: result[key] for key in ("tags", "percent", "rule")},
+        each.id: SelectionOutcome(each.id, list(result.tags), result.percent, result.rule, result.detail)
+        for each, result in zip(candidates, results, strict=True)
     }
 
 
-def query_outcomes(facts: Facts, default_min_healthy_ppm: int) -> dict[str, Json]:
-    """Return the outcome for each candidate of a prepared query, by ID."""
-    settings = ServiceSettings.from_json(facts.service or {}).with_default(default_min_healthy_ppm)
-    candidates = seen_from(facts.viewpoint, [Instance.from_json(each) for each in instances.candidates(facts)])
-    decision, _ = select(candidates, None, Position(), settings.min_healthy_ppm or 0)
-    results = outcomes(candidates, decision, {}, None, Position())
-    return {each.id: result._asdict() for each, result in zip(candidates, results, strict=True)}
-
-
-def describe_position(position: Json) -> str:
+def describe_position(position: PositionView) -> str:
     """Return a phrase such as "a client on n1 in eu/a"."""
-    host = f" on {position['host']}" if position["host"] else ""
-    return f"a client{host} " + (f"in {position['locality']}" if position["locality"] else "without a locality")
+    host = f" on {position.host}" if position.host else ""
+    return f"a client{host} " + (f"in {position.locality}" if position.locality else "without a locality")
 
 
-def filters(facts: Facts) -> Json | None:
+def filters(facts: Facts) -> dict[str, object] | None:
     """Return the parameters that give ``GET …/selection`` the candidates of the name, or ``None`` if there are none.
 
     DNS ignores the case of a tag and the route does not, so use the spelling that the instances have in common.
@@ -86,14 +115,14 @@ def filters(facts: Facts) -> Json | None:
     wanted = instances.candidates(facts)
     tags = list(target.tags)
     if wanted:
-        tags = sorted(filter(target.mentions, set.intersection(*(set(instance["tags"]) for instance in wanted))))
+        tags = sorted(filter(target.mentions, set.intersection(*(set(instance.tags) for instance in wanted))))
     found = [
         instance
         for instance in published
-        if set(tags) <= set(instance["tags"])
-        and (not target.port or any(port["name"] == target.port for port in instance["ports"]))
+        if set(tags) <= set(instance.tags)
+        and (not target.port or any(port.name == target.port for port in instance.ports))
     ]
-    query = {"tag": tuple(tags), "port": target.port or None}
+    query: dict[str, object] = {"tag": tuple(tags), "port": target.port or None}
     return query if len(found) == len(wanted) else None
 
 
@@ -103,7 +132,7 @@ def diagnose(facts: Facts) -> Iterator[Finding]:
         message = f"There is no agent {facts.unknown_host}, so its locality is unknown."
         remedy = "Run discovery members to list the agents, or pass --from-locality."
         yield Finding("warning", "no_agent", message, remedy)
-    limit = facts.policy.get("max_addresses")
+    limit = facts.service.max_addresses if facts.service else 0
     if facts.policy_applies and limit:
         message = f"The service has max_addresses {limit}, so its instances take turns in A and AAAA answers."
         yield Finding("note", "max_addresses", message)
@@ -111,9 +140,9 @@ def diagnose(facts: Facts) -> Iterator[Finding]:
         if facts.position is not None and not facts.is_answer_for_position:
             message = f"The DNS answer is for the clients of {facts.server}. The selection is for the given position."
             yield Finding("note", "position", message)
-        yield from _about_position(facts, facts.selection["position"])
+        yield from _about_position(facts, facts.selection.position)
         yield from _about_locations(facts)
-        yield from _about_split(facts, facts.selection["groups"])
+        yield from _about_split(facts, facts.selection.groups)
     elif facts.policy and not facts.policy_applies:
         yield Finding("note", "policy", "The service has a selection policy, but it does not apply to this name.")
     elif facts.policy and facts.answers:
@@ -125,34 +154,34 @@ def diagnose(facts: Facts) -> Iterator[Finding]:
         yield Finding("note", "position", "The service has no selection policy, so the position has no effect.")
 
 
-def _about_position(facts: Facts, position: Json) -> Iterator[Finding]:
-    prefer = facts.policy.get("prefer", ())
-    locality = position["locality"]
+def _about_position(facts: Facts, position: PositionView) -> Iterator[Finding]:
+    prefer = facts.prefer
+    locality = position.locality
     lacking = [
         tier for tier in prefer if (tier == "zone" and "/" not in locality) or (tier == "region" and not locality)
     ]
     if not lacking or facts.unknown_host:
         return
-    subject = f"the agent {position['host']}" if position["host"] else "the given position"
+    subject = f"the agent {position.host}" if position.host else "the given position"
     message = f"The service prefers the client's {' and '.join(lacking)}, but {subject} has no {lacking[-1]}."
-    remedy = "Start the agent with --locality REGION/ZONE." if position["host"] else "Pass --from-locality REGION/ZONE."
+    remedy = "Start the agent with --locality REGION/ZONE." if position.host else "Pass --from-locality REGION/ZONE."
     yield Finding("warning", "agent_locality", message, remedy)
 
 
 def _about_locations(facts: Facts) -> Iterator[Finding]:
     """Yield a finding for instances that can never be in a preferred tier."""
-    prefer = facts.policy.get("prefer", ())
-    local = [instance for instance in facts.instances if not instance.get("site")]
+    prefer = facts.prefer
+    local = [instance for instance in facts.instances if not instances.site_of(instance)]
     published = [instance for instance in local if instances.is_published(facts, instance)]
     if "zone" in prefer or "region" in prefer:
         part = "locality" if "region" in prefer else "zone"
-        localities = {instance["id"]: instance.get("locality", "") for instance in published}
+        localities = {instance.id: instance.locality or "" for instance in published}
         if ids := [
             id for id, locality in localities.items() if not (locality if part == "locality" else "/" in locality)
         ]:
             remedy = "Register through an agent that has --locality REGION/ZONE, or set locality in the registration."
             yield Finding("warning", "instance_locality", _never_near(ids, part), remedy)
-    if "host" in prefer and (ids := [instance["id"] for instance in published if not instance.get("host")]):
+    if "host" in prefer and (ids := [instance.id for instance in published if not instance.host]):
         remedy = "Register through the agent on the same host, or set host in the registration."
         yield Finding("warning", "instance_host", _never_near(ids, "host"), remedy)
 
@@ -162,12 +191,12 @@ def _never_near(ids: list[str], part: str) -> str:
     return f"{subject} no {part}, which prefer needs."
 
 
-def _about_split(facts: Facts, groups: list[Json]) -> Iterator[Finding]:
+def _about_split(facts: Facts, groups: list[SelectionGroup]) -> Iterator[Finding]:
     """Yield a finding for each tag with a share that no published instance has, whatever the name's filters are."""
-    served = {group["tag"] for group in groups}
-    tags = {tag for instance in facts.instances if instances.is_published(facts, instance) for tag in instance["tags"]}
+    served = {group.tag for group in groups}
+    tags = {tag for instance in facts.instances if instances.is_published(facts, instance) for tag in instance.tags}
     is_known = facts.instances_complete or not (facts.target.tags or facts.target.port)
-    split = facts.policy.get("split", {})
+    split = facts.service.split if facts.service else {}
     for tag, share in split.items():
         if groups and is_known and share and tag not in served | tags:
             others = sorted(tags - set(split))

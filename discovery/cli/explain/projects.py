@@ -4,10 +4,12 @@ The rule is :func:`discovery.base.traffic.projects.decide`. A call in the mesh i
 """
 
 import shlex
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Final, Literal, NamedTuple
 
+from discovery.api.schema.responses.instances import InstanceView
+from discovery.api.schema.responses.resolve import Resolved, ResolvedRecord
 from discovery.base.model import REPLICATED
 from discovery.base.naming.environments import namespace_in
 from discovery.base.text import brief
@@ -15,8 +17,7 @@ from discovery.base.traffic import container_meta, projects, reach
 from discovery.base.traffic.hosts import NetworkedHost
 from discovery.base.traffic.projects import ALLOWING, EVERY, CallerGroup, Opening, PrivateContainer
 from discovery.cli.explain import arrival, calls, copies, instances, obstacles
-from discovery.cli.explain.facts import Facts, Finding, Json
-from discovery.client.instance import Instance
+from discovery.cli.explain.facts import Facts, Finding
 
 _ANY_OTHER_PORT: Final = ""  # no container has it as an open port
 _Identity = CallerGroup | Literal["host"] | None
@@ -41,11 +42,12 @@ class CallReport:
 
 
 class _Caller(NamedTuple):
-    """An instance of the caller. For a host, ``view`` has only an ID and empty metadata."""
+    """An instance of the caller. A host has its name as the ID, and no metadata."""
 
     host: NetworkedHost
     identity: _Identity
-    view: Json
+    id: str
+    meta: Mapping[str, str]
 
 
 def is_asked(facts: Facts) -> bool:
@@ -57,19 +59,19 @@ def is_asked(facts: Facts) -> bool:
         may_have_projects = any(map(instances.is_tracked, (*facts.caller_instances, *facts.instances)))
     if not (facts.caller and may_have_projects) or any(map(calls.mesh_ports, facts.instances)):
         return False
-    return any(map(_private, facts.instances)) or not (facts.service or {}).get("allow_from")
+    return any(map(_private, facts.instances)) or not (facts.service and facts.service.allow_from)
 
 
 def diagnose(facts: Facts) -> Iterator[Finding]:
     """Yield the findings about the name that need no caller."""
     target = facts.target
     if facts.typed_alias:
-        owners = brief(each["id"] for each in facts.named_containers or ()) or target.path
+        owners = brief(each.id for each in facts.named_containers or ()) or target.path
         yield Finding("note", "project_alias", f"In its project, {facts.typed_alias} is a name of {owners}.")
     if facts.environment:
         message = f"In the environment {facts.environment}, this name means {target.path}."
         yield Finding("note", "environment_name", message, "The other commands and the API need that namespace.")
-    active_host = (facts.service or {}).get("active_host")
+    active_host = facts.active_host
     if active_host not in (None, REPLICATED) and not instances.has_active(facts):
         message = f"Only the instances on the active host {active_host} get calls, and it has none."
         yield Finding("error", "active_host", message, "Start one there, or move it with discovery service promote.")
@@ -115,15 +117,15 @@ def with_callers_answer(facts: Facts) -> Facts:
     """Return the facts with the DNS answer of the caller. The API resolves only full names, and only for a host."""
     if not is_asked(facts) or facts.cluster_address or facts.typed_service_address:
         return facts
-    if any(container_meta.DNS_FLAW in each["meta"] for each in facts.caller_instances):
+    if any(container_meta.DNS_FLAW in each.meta for each in facts.caller_instances):
         return replace(facts, responses={})
     is_full_name = ".svc." in facts.typed_name
     callers, callees = _callers(facts), _callees(facts)
     if facts.answers or is_full_name or not any(_is_own(caller, callee) for caller in callers for callee in callees):
         return facts
     addresses = [address for each in callees for address in instances.reach(facts, each).addresses]
-    answers = [{"name": facts.typed_name, "type": "A", "ttl": 0, "data": address} for address in addresses]
-    return replace(facts, responses={"A": {"rcode": "NOERROR", "answers": answers, "stale": False}})
+    answers = [ResolvedRecord(facts.typed_name, "A", 0, address) for address in addresses]
+    return replace(facts, responses={"A": Resolved("NOERROR", answers, stale=False)})
 
 
 def diagnose_call(facts: Facts, resolves: bool | None) -> tuple[CallReport, list[Finding]]:
@@ -172,27 +174,27 @@ def _outcome(findings: list[Finding], has_answer: bool | None) -> bool | None:
     return None if "warning" in severities else is_left_to_engine or has_answer
 
 
-def _sources(facts: Facts, callers: list[_Caller], callees: list[Json]) -> list[arrival.Source]:
-    hosts = sorted({each.get("host") or "" for each in callees if instances.reach(facts, each).reason == "overlay"})
+def _sources(facts: Facts, callers: list[_Caller], callees: list[InstanceView]) -> list[arrival.Source]:
+    hosts = sorted({each.host or "" for each in callees if instances.reach(facts, each).reason == "overlay"})
     translated = [each for each in callers if not _about_neighbor(facts, each)]
     return [arrival.source(facts, *caller, host) for caller in translated for host in hosts][: instances.LISTED_MAX]
 
 
-def _callees(facts: Facts) -> list[Json]:
+def _callees(facts: Facts) -> list[InstanceView]:
     """Return the instances to which the name leads, at least for the containers of their own project."""
     named = [
         each for each in _containers(facts) if instances.is_named(facts, each) and not instances.mismatch(facts, each)
     ]
     if facts.cluster_address:
-        return [each for each in named if not each.get("inactive")]
+        return [each for each in named if not each.inactive]
     return [each for each in named if instances.is_published(facts, each)] or instances.last_resorts(facts, named)
 
 
-def _containers(facts: Facts) -> list[Json]:
+def _containers(facts: Facts) -> list[InstanceView]:
     return facts.instances if facts.named_containers is None else facts.named_containers
 
 
-def _is_own(caller: _Caller, callee: Json) -> bool:
+def _is_own(caller: _Caller, callee: InstanceView) -> bool:
     """Return whether two containers are in one project."""
     private = _private(callee)
     return (
@@ -202,56 +204,56 @@ def _is_own(caller: _Caller, callee: Json) -> bool:
     )
 
 
-def _private(view: Json) -> PrivateContainer | None:
-    return projects.from_meta(view["meta"])
+def _private(view: InstanceView) -> PrivateContainer | None:
+    return projects.from_meta(view.meta)
 
 
 def _openings(facts: Facts) -> list[Opening]:
-    return [Opening(each["target"], each["caller"]) for each in (facts.overlay or {}).get("openings", ())]
+    return list(facts.overlay.openings) if facts.overlay else []
 
 
 def _callers(facts: Facts) -> list[_Caller]:
     hosts = facts.fleet.hosts
     if host := hosts.named(facts.calling_host):
-        return [_Caller(host, "host", {"id": host.name, "meta": {}})]
+        return [_Caller(host, "host", host.name, {})]
     callers = []
     for view in facts.caller_instances:
-        if (host := hosts.named(view.get("host") or "")) is None:
+        if (host := hosts.named(view.host or "")) is None:
             continue
         if private := _private(view):
-            callers.append(_Caller(host, private.group, view))
+            callers.append(_Caller(host, private.group, view.id, view.meta))
         else:
-            callers.append(_Caller(host, "host" if _is_on_host_network(view) else None, view))
+            callers.append(_Caller(host, "host" if _is_on_host_network(view.meta) else None, view.id, view.meta))
     return callers
 
 
-def _is_on_host_network(view: Json) -> bool:
-    return reach.CONTAINER_ID not in view["meta"] or view["meta"].get(container_meta.UNMAPPED) == "host_network"
+def _is_on_host_network(meta: Mapping[str, str]) -> bool:
+    return reach.CONTAINER_ID not in meta or meta.get(container_meta.UNMAPPED) == "host_network"
 
 
-def _is_unmapped(view: Json) -> bool:
+def _is_unmapped(meta: Mapping[str, str]) -> bool:
     """Return whether an instance has a network of its own, but no cluster address."""
-    return reach.CLUSTER_ADDRESS not in view["meta"] and not _is_on_host_network(view)
+    return reach.CLUSTER_ADDRESS not in meta and not _is_on_host_network(meta)
 
 
-def _judge_all(facts: Facts, caller: _Caller, callees: list[Json]) -> Iterator[Finding]:
+def _judge_all(facts: Facts, caller: _Caller, callees: list[InstanceView]) -> Iterator[Finding]:
     """Yield what happens to the calls of one instance."""
     agents = facts.fleet.hosts.viewpoint(caller.host).agents
     if finding := _about_neighbor(facts, caller):
         yield finding
-        yield from arrival.about_port(facts, [each for each in _containers(facts) if each.get("host") in agents])
+        yield from arrival.about_port(facts, [each for each in _containers(facts) if each.host in agents])
         return
     if not (facts.cluster_address or facts.typed_service_address):
-        yield from arrival.about_dns(caller.host, caller.view)
+        yield from arrival.about_dns(caller.host, caller.id, caller.meta)
     if callees and (finding := _about_bare_name(facts, caller)):
         yield finding
         return
     # A host avoids the replicas behind a silent tunnel while it has others.
     callees = [each for each in callees if not arrival.is_cut_off(facts, caller.host, each)] or callees
     # The replicas on one host have the same access.
-    for callee in {(each.get("host"), _private(each), _is_unmapped(each)): each for each in callees}.values():
+    for callee in {(each.host, _private(each), _is_unmapped(each.meta)): each for each in callees}.values():
         yield _judge(facts, caller, callee)
-        if callee.get("host") not in agents and instances.reach(facts, callee).reason == "overlay":
+        if callee.host not in agents and instances.reach(facts, callee).reason == "overlay":
             yield from arrival.about_tunnel(facts, caller.host, callee)
     yield from arrival.about_port(facts, callees)
 
@@ -262,7 +264,7 @@ def _about_bare_name(facts: Facts, caller: _Caller) -> Finding | None:
     if not (facts.is_bare_in_project and isinstance(group, CallerGroup)):
         return None
     remedy = f"Call {name}.{group.project} instead."
-    if "podman" in caller.view["meta"].get("container.engine", ""):
+    if "podman" in caller.meta.get("container.engine", ""):
         cause = "Podman hides the caller's project from DNS, so a bare name has no address on other hosts"
     elif not facts.fleet.hosts.container_names(caller.host.network.environment).is_on_network_of(group, name.encode()):
         cause = "a bare name exists only on the networks of its containers, and the caller is on none of them"
@@ -284,8 +286,8 @@ def _about_neighbor(facts: Facts, caller: _Caller) -> Finding | None:
     has_hiding_network = target.typed == f"{target.service}.{group.project}" and group.project in group.networks
     listed = (each for each in host.network.container_services if each.is_in_project)
     agents = facts.fleet.hosts.viewpoint(host).agents
-    neighbors = [each for each in _containers(facts) if each.get("host") in agents and instances.is_tracked(each)]
-    name = neighbors[0]["service"] if facts.named_containers and neighbors else facts.typed_alias or target.service
+    neighbors = [each for each in _containers(facts) if each.host in agents and instances.is_tracked(each)]
+    name = neighbors[0].service if facts.named_containers and neighbors else facts.typed_alias or target.service
     local = next(
         (each for each in listed if each.namespace == group.project and name in (each.name, *each.aliases)), None
     )
@@ -301,10 +303,10 @@ def _about_neighbor(facts: Facts, caller: _Caller) -> Finding | None:
     if not neighbors:
         message = f"{start}, and this host's container is stopped or not registered."
         return Finding("warning", "bare_name", message, f"If it runs, `discovery status` says why. {remedy}")
-    names = brief(f"{each['meta'].get('container.name', each['id'])} ({each['status']})" for each in neighbors)
-    if any(each.get("inactive") for each in neighbors):
+    names = brief(f"{each.meta.get('container.name', each.id)} ({each.status})" for each in neighbors)
+    if any(each.inactive for each in neighbors):
         has_active = instances.has_active(facts)
-        if not (has_active and all(each["priority"] for each in neighbors)):
+        if not (has_active and all(each.priority for each in neighbors)):
             ways = copies.ways_out(target.namespace, target.service, host.name, has_active_copy=has_active)
             remedy = f"Remedy: {ways}."
         elif facts.is_bare_in_project:  # a standby is meant to stay
@@ -314,16 +316,16 @@ def _about_neighbor(facts: Facts, caller: _Caller) -> Finding | None:
     return Finding("note", "local_container", message, remedy)
 
 
-def _judge(facts: Facts, caller: _Caller, callee: Json) -> Finding:
+def _judge(facts: Facts, caller: _Caller, callee: InstanceView) -> Finding:
     """Return what happens to the calls of some instances to others."""
     viewpoint = facts.fleet.hosts.viewpoint(caller.host)
-    is_local = callee.get("host") in viewpoint.agents
+    is_local = callee.host in viewpoint.agents
     private = _private(callee)
-    meta = callee["meta"]
-    route = f"From {caller.host.name} to {callee.get('host') or callee['id']}"
+    meta = callee.meta
+    route = f"From {caller.host.name} to {callee.host or callee.id}"
 
-    obstacle = facts.fleet.obstacle(viewpoint, Instance.from_json(callee))
-    own_meta = caller.view["meta"]
+    obstacle = facts.fleet.obstacle(viewpoint, instances.for_client(callee))
+    own_meta = caller.meta
     is_confined = projects.INTERNAL in own_meta or own_meta.get(container_meta.UNMAPPED) == "no_ipv4"
     if is_confined and not is_local:
         obstacle = "internal_network" if projects.INTERNAL in own_meta else "no_ipv4"
@@ -339,8 +341,8 @@ def _judge(facts: Facts, caller: _Caller, callee: Json) -> Finding:
     if is_local and caller.identity == "host":
         return Finding("note", "allowed", f"{route}: a host reaches every port of what runs on it.")
 
-    is_left_to_engine = is_local and _is_unmapped(callee)
-    if is_left_to_engine or (private and _is_unmapped(caller.view) and caller.host.network.has_private_projects):
+    is_left_to_engine = is_local and _is_unmapped(meta)
+    if is_left_to_engine or (private and _is_unmapped(caller.meta) and caller.host.network.has_private_projects):
         cause, remedy = obstacles.why_unmapped(meta if is_left_to_engine else own_meta)
         who = "server" if is_left_to_engine else "caller"
         message = f"{route}: the {who} has no cluster address, so its networks are unknown: {cause}."

@@ -6,12 +6,14 @@ The rules are in :mod:`discovery.base.traffic.balancing`.
 from collections.abc import Iterator
 from typing import Final
 
+from discovery.api.schema.responses.instances import InstanceView
+from discovery.api.schema.responses.services import ServiceView
 from discovery.base.model import Service
 from discovery.base.text import brief
 from discovery.base.traffic import balancing, container_meta
 from discovery.base.traffic.reach import CLUSTER_ADDRESS
 from discovery.cli.explain import instances, obstacles
-from discovery.cli.explain.facts import Facts, Finding, Json
+from discovery.cli.explain.facts import Facts, Finding
 
 _ADD_OVERLAY: Final = "Run `discovery overlay add` on {host} (docs/guides/containers.md)."
 _OF_SERVICE: Final = {
@@ -45,12 +47,12 @@ def diagnose(facts: Facts) -> Iterator[Finding]:
     yield from _about_silent_peers(facts)
     if facts.service is None or not facts.may_get_service_address:
         return
-    if _lacks_overlay(facts) and not (facts.service["service_address"] or facts.service_address):
+    if _lacks_overlay(facts) and not (facts.service.service_address or facts.service_address):
         return  # the setting is on by default, also in a cluster without containers
 
     blocked = _unreachable(facts)
     reason = _obstacle(facts, facts.service)
-    if reason == "off" and facts.service["service_address"] is None:
+    if reason == "off" and facts.service.service_address is None:
         return  # its namespace does not follow the cluster's setting
     if reason:
         yield _ruled_out(facts, reason, blocked.get(reason, []))
@@ -65,13 +67,13 @@ def diagnose(facts: Facts) -> Iterator[Finding]:
 
 
 def _inner_subnets(facts: Facts) -> tuple[str, ...]:
-    return facts.fleet.hosts.inner_subnets((facts.overlay or {}).get("range", ""))
+    return facts.fleet.hosts.inner_subnets(facts.overlay.range if facts.overlay else "")
 
 
-def _unreachable(facts: Facts) -> dict[str, list[Json]]:
+def _unreachable(facts: Facts) -> dict[str, list[InstanceView]]:
     """Return the instances that a service address cannot reach, by reason."""
     inner_subnets = _inner_subnets(facts)
-    blocked: dict[str, list[Json]] = {}
+    blocked: dict[str, list[InstanceView]] = {}
     for view in facts.instances:
         endpoint = balancing.endpoint(instances.spec(view), inner_subnets)
         if not isinstance(endpoint, balancing.Endpoint):
@@ -79,54 +81,54 @@ def _unreachable(facts: Facts) -> dict[str, list[Json]]:
     return blocked
 
 
-def _obstacle(facts: Facts, view: Json) -> str | None:
+def _obstacle(facts: Facts, view: ServiceView) -> str | None:
     """Return why DNS answers with no service address. The leader records that only for a service that has one."""
-    if view["address"]:
-        return view["address_obstacle"] and str(view["address_obstacle"])
-    settings = Service(view["namespace"], view["name"], view["type"], service_address=view["service_address"])
+    if view.address:
+        return view.address_obstacle
+    settings = Service(view.namespace, view.name, view.type, service_address=view.service_address)
     if reason := balancing.setting_obstacle(settings.namespace, settings, facts.has_service_addresses):
         return reason
     if _lacks_overlay(facts):  # otherwise, each container would be blamed for its missing cluster address
         return None
-    local = [instances.spec(each) for each in facts.instances if not each.get("site")]
+    local = [instances.spec(each) for each in facts.instances if not instances.site_of(each)]
     return balancing.instance_obstacle(local, _inner_subnets(facts))
 
 
 def _lacks_overlay(facts: Facts) -> bool:
-    return facts.overlay is not None and not facts.overlay["hosts"]
+    return facts.overlay is not None and not facts.overlay.hosts
 
 
-def _describe(reason: str, blocked: list[Json]) -> tuple[str, str]:
+def _describe(reason: str, blocked: list[InstanceView]) -> tuple[str, str]:
     """Return the cause and the remedy for the first of the instances that a service address cannot reach."""
     cause, remedy = _REASONS.get(reason, (reason, ""))  # a later release may have other reasons
     if reason != "no_cluster_address" or not blocked:
         return cause, remedy
-    why, remedy = obstacles.why_unmapped(blocked[0]["meta"])
-    return f"{blocked[0]['id']} has no cluster address: {why}", f"Remedy: {remedy}."
+    why, remedy = obstacles.why_unmapped(blocked[0].meta)
+    return f"{blocked[0].id} has no cluster address: {why}", f"Remedy: {remedy}."
 
 
-def _ruled_out(facts: Facts, reason: str, blocked: list[Json]) -> Finding:
+def _ruled_out(facts: Facts, reason: str, blocked: list[InstanceView]) -> Finding:
     cause, remedy = _describe(reason, blocked)
     is_intended = reason in _OF_SERVICE
-    if {each["meta"].get(container_meta.UNMAPPED) for each in facts.instances} == {"host_network"} and not is_intended:
+    if {each.meta.get(container_meta.UNMAPPED) for each in facts.instances} == {"host_network"} and not is_intended:
         cause, is_intended = "each container shares its host's network, and is called at that host's address", True
-    ids = f" ({brief(view['id'] for view in blocked)})" if blocked else ""
+    ids = f" ({brief(view.id for view in blocked)})" if blocked else ""
     message = f"DNS answers with no service address, because {cause}{ids}."
-    if address := (facts.service or {})["address"]:
+    if facts.service and (address := facts.service.address):
         message += f" Hosts still balance {address} for the callers that have it."
     remedy = remedy.format(path=facts.target.path)
     return Finding("note" if is_intended else "warning", f"service_address_{reason}", message, remedy)
 
 
-def _not_allocated(facts: Facts, view: Json) -> Iterator[Finding]:
+def _not_allocated(facts: Facts, view: ServiceView) -> Iterator[Finding]:
     if _lacks_overlay(facts):
         message = "The service has no service address, because no host has the overlay."
         yield Finding("warning", "service_address_no_overlay", message, _ADD_OVERLAY.format(host="each host"))
-    elif view["instances"] or view["service_address"]:
+    elif view.instances or view.service_address:
         conditions = (condition for raised in facts.conditions.values() for condition in raised)
-        if full := next((each for each in conditions if each["name"] == "service_addresses_full"), None):
+        if full := next((each for each in conditions if each.name == "service_addresses_full"), None):
             message = "The service has no service address, because the range is full."
-            yield Finding("warning", "service_address_range_full", message, f"Remedy: {full['remedy']}.")
+            yield Finding("warning", "service_address_range_full", message, f"Remedy: {full.remedy}.")
         else:
             message = "The service qualifies for a service address, but the leader has not allocated one yet."
             yield Finding("warning", "service_address_unallocated", message, "If this lasts, run: discovery status")
@@ -146,12 +148,12 @@ def _not_answered(facts: Facts) -> Finding:
     return Finding("note", "service_address", f"{known}, but this answer does not have it.")
 
 
-def _about_calls(facts: Facts, blocked: dict[str, list[Json]]) -> Iterator[Finding]:
+def _about_calls(facts: Facts, blocked: dict[str, list[InstanceView]]) -> Iterator[Finding]:
     """Yield the ready instances that get no call through the address, and a finding if none gets any."""
-    ready = {view["id"] for view in instances.candidates(facts)}
+    ready = {view.id for view in instances.candidates(facts)}
     for reason, views in blocked.items():
-        if missed := [view for view in views if view["id"] in ready]:
-            ids = [view["id"] for view in missed]
+        if missed := [view for view in views if view.id in ready]:
+            ids = [view.id for view in missed]
             ready.difference_update(ids)
             cause, remedy = _describe(reason, missed)
             message = f"The service address cannot reach {brief(ids)}: {cause}."
@@ -163,9 +165,9 @@ def _about_calls(facts: Facts, blocked: dict[str, list[Json]]) -> Iterator[Findi
         message = "Calls to it are refused, because it reaches no ready instance."
         remedy = "Start an instance, or make one ready."
         last = next(iter(instances.removals(facts)), None)
-        if last is not None and last["kind"] == "expired" and not facts.instances:
+        if last is not None and last.kind == "expired" and not facts.instances:
             message = (
-                f"Its last instance, {last['id']}, expired at {last['time']}. Calls to it are refused, or will be "
+                f"Its last instance, {last.id}, expired at {last.time}. Calls to it are refused, or will be "
                 "within minutes if that container still runs."
             )
             remedy = "Run `discovery status` on that instance's host before you start another. A unit may be down."
@@ -177,12 +179,12 @@ def _about_silent_peers(facts: Facts) -> Iterator[Finding]:
     host = facts.fleet.hosts.named(facts.caller_host)
     if host is None:
         return
-    containers = [view for view in facts.instances if CLUSTER_ADDRESS in view["meta"] and not view.get("site")]
-    if suspects := [view for view in containers if view.get("host") in host.network.silent_peers]:
-        peers = brief(dict.fromkeys(view["host"] for view in suspects))
+    containers = [view for view in facts.instances if CLUSTER_ADDRESS in view.meta and not instances.site_of(view)]
+    if suspects := [view for view in containers if view.host in host.network.silent_peers]:
+        peers = brief(dict.fromkeys(view.host for view in suspects if view.host))
         message = (
             f"The tunnel of {host.name} gets no response from {peers}, so the containers there are suspect for its "
-            f"callers: {brief(view['id'] for view in suspects)}."
+            f"callers: {brief(view.id for view in suspects)}."
         )
         remedy = f"Run `discovery status` on {host.name}, and check the firewalls between these hosts."
         yield Finding("warning", "silent_tunnel", message, remedy)

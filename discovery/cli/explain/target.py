@@ -4,9 +4,9 @@ import contextlib
 import difflib
 import ipaddress
 import re
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass, replace
-from typing import Any, Final, Literal
+from typing import Final, Literal
 from urllib.parse import urlsplit
 
 from discovery.base.access import mesh
@@ -16,6 +16,7 @@ from discovery.base.naming.private_names import SHORT_NAMES_DOMAIN
 from discovery.base.reserved_keys import catalog_names
 from discovery.base.syntax import inputs
 from discovery.dns.protocol import name as dns_name
+lazy from discovery.api.schema.responses.resolve import Resolved
 
 Kind = Literal["service", "node", "query", "static", "other", "outside"]
 """``static`` has static records. ``other`` is any further name in our zones, such as a reverse name or the apex."""
@@ -214,16 +215,17 @@ def may_be_free_form(text: str, parsed: Target, zone: str) -> bool:
     return not ("/" in text or is_reserved)
 
 
-def free_form(text: str, parsed: Target, response: Mapping[str, Any], main_zone: str) -> Target:
+def free_form(text: str, parsed: Target, response: Resolved, main_zone: str) -> Target:
     """Interpret a name by the ``source`` and ``zone`` in the response to ``GET /resolve``."""
-    source = response.get("source") or {}
-    zone = response.get("zone", "").removesuffix(".")
+    source = response.source
+    zone = (response.zone or "").removesuffix(".")
     name = parsed.name if parsed.types == ("PTR",) else inputs.name(text)
     extra_zone = "" if zone == main_zone else zone
-    if source.get("kind") == "alias":
-        alias = Target("service", name, namespace=source["namespace"], service=source["service"], zone=extra_zone)
+    if source and source.kind == "alias":
+        namespace, service = source.namespace or "", source.service or ""
+        alias = Target("service", name, namespace=namespace, service=service, zone=extra_zone)
         labels = name.split(".")[:2]
-        return _with_port(alias, labels) if labels[-1] in _PROTOCOLS and source["name"] != name else alias
+        return _with_port(alias, labels) if labels[-1] in _PROTOCOLS and source.name != name else alias
     if source:
         return Target("static", name, ("PTR",) if parsed.types == ("PTR",) else ("A", "AAAA"), zone=extra_zone)
     if extra_zone and (parsed.kind == "outside" or parsed.typed):

@@ -1,7 +1,6 @@
 """``explain``: say why a name does or does not resolve, or whether one service may call another."""
 
 import contextlib
-import dataclasses
 import ipaddress
 import re
 import sys
@@ -10,6 +9,7 @@ from typing import Final
 
 import click
 
+from discovery.api.schema.responses.calls import Calls
 from discovery.base.access import mesh
 from discovery.base.syntax import inputs
 from discovery.base.traffic import reach
@@ -121,7 +121,8 @@ def explain(
     position = Position(from_host, from_locality) if from_host or from_locality else None
     get = partial(client.send, "GET", headers={reach.HEADER: "1"})
     text, port = name
-    facts = Collector(get, client_ip, position, caller).collect(text, inputs.name(namespace))
+    collector = Collector(get, client_ip, position, caller)
+    facts = collector.collect(text, inputs.name(namespace))
     facts.typed_port = port
     if not skip_resolver and client_ip is None and position is None and not caller:
         timeout_s = collect.lookup_timeout_s(facts, is_thorough=verbose)
@@ -130,10 +131,13 @@ def explain(
     explanation = diagnosis.diagnose(facts)
     calls = None
     if service := explanation.service:
-        response = callers.read_briefly(client, callers.PATH, namespace=service["namespace"], service=service["name"])
-        calls = response.json() if response and response.ok else None
-    document = dataclasses.asdict(explanation) | {"callers": calls or None}
-    output.show(document, explain_text.render(explanation, calls, verbose=verbose), as_json)
+        response = callers.read_briefly(client, callers.PATH, namespace=service.namespace, service=service.name)
+        if response is not None and response.ok:
+            calls = collector.originals.decode(response.body, Calls)
+    if as_json:
+        output.print_json(collector.originals.document(vars(explanation) | {"callers": calls}))
+    else:
+        click.echo(explain_text.render(explanation, calls, verbose=verbose))
     report = explanation.call or explanation.mesh
     if not (report.may_call if caller and report else explanation.resolves):
         sys.exit(1)

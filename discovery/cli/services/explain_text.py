@@ -4,14 +4,12 @@ import textwrap
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-import msgspec
-
-from discovery.api.schema.responses.calls import CallView
+from discovery.api.schema.responses.calls import Calls
 from discovery.base.text import brief, printable
 from discovery.cli.common import callers, output
 from discovery.cli.explain import policy
 from discovery.cli.explain.diagnosis import Explanation
-from discovery.cli.explain.facts import Finding, HostResolver, Json
+from discovery.cli.explain.facts import Finding, HostResolver
 from discovery.cli.explain.host_diagnosis import is_about_resolver
 from discovery.cli.explain.instances import InstanceReport, has_failed_probe
 
@@ -27,7 +25,7 @@ class _TableRow(str):
     __slots__ = ()
 
 
-def render(explanation: Explanation, calls: Json | None = None, *, verbose: bool = False) -> str:
+def render(explanation: Explanation, calls: Calls | None = None, *, verbose: bool = False) -> str:
     """Return the verdict and the findings, followed by each section of details that has content."""
     shows_resolver = verbose or explanation.kind == "outside"
     findings = explanation.findings if shows_resolver else _without_resolver_details(explanation)
@@ -37,7 +35,7 @@ def render(explanation: Explanation, calls: Json | None = None, *, verbose: bool
         f"DNS answer of {explanation.server}": _answers(explanation),
         _selection_heading(explanation): _selection(explanation),
         _instances_heading(explanation): _instances(explanation),
-        "Recent callers": _callers(calls or {}),
+        "Recent callers": _callers(calls),
         "Mesh": _mesh(explanation),
         "Other sites": _sites(explanation),
         "Recently removed": _removals(explanation),
@@ -64,7 +62,7 @@ def _sources(explanation: Explanation) -> Iterator[str]:
 def _answers(explanation: Explanation) -> Iterator[str]:
     answers = explanation.answers
     for record in answers[:RECORDS_MAX]:
-        yield f"{record['name']} {record['ttl']} IN {record['type']} {record['data']}"
+        yield f"{record.name} {record.ttl} IN {record.type} {record.data}"
     if len(answers) > RECORDS_MAX:
         yield f"and {len(answers) - RECORDS_MAX} more"
     if explanation.rcode and (not answers or explanation.rcode != "NOERROR"):
@@ -78,26 +76,26 @@ def _selection_heading(explanation: Explanation) -> str:
 
 def _selection(explanation: Explanation) -> Iterator[str]:
     for step in explanation.selection.steps if explanation.selection else ():
-        yield f"{step['rule']}: {step['detail']}"
+        yield f"{step.rule}: {step.detail}"
 
 
-def _placement_cells(placement: Json) -> tuple[str, ...]:
-    if placement["selected"]:
-        tags = f" as {', '.join(placement['tags'])}" if placement["tags"] else ""
-        result = f"yes, {placement['percent']:g}%{tags}"
+def _placement_cells(placement: policy.Placement) -> tuple[str, ...]:
+    if placement.selected:
+        tags = f" as {', '.join(placement.tags)}" if placement.tags else ""
+        result = f"yes, {placement.percent:g}%{tags}"
     else:
-        result = f"no, {_EXCLUSIONS.get(placement['rule'], placement['rule'])}" if placement["rule"] else "no"
-    return placement["host"] or "-", placement["locality"] or "-", result
+        result = f"no, {_EXCLUSIONS.get(placement.rule, placement.rule)}" if placement.rule else "no"
+    return placement.host or "-", placement.locality or "-", result
 
 
 def _instances_heading(explanation: Explanation) -> str:
     if (service := explanation.service) is None:
         return "Instances"
-    shown = f", {len(explanation.instances)} shown" if len(explanation.instances) < service["instances"] else ""
-    counts = f"{service['ready']} of {service['instances']} ready{shown}"
+    shown = f", {len(explanation.instances)} shown" if len(explanation.instances) < service.instances else ""
+    counts = f"{service.ready} of {service.instances} ready{shown}"
     if suspects := sum(report.cause.startswith("suspect_") for report in explanation.instances):
         counts += f", {suspects} of them suspect"
-    return f"Instances of {service['namespace']}/{service['name']} ({counts})"
+    return f"Instances of {service.namespace}/{service.name} ({counts})"
 
 
 def _instances(explanation: Explanation) -> Iterator[str]:
@@ -111,7 +109,7 @@ def _instances(explanation: Explanation) -> Iterator[str]:
     rows = [
         (
             report.id,
-            _line(output.addresses({"addresses": report.addresses, "networks": report.networks})),
+            _line(output.addresses(report)),
             _line(output.ports(report.ports)),
             report.status,
             *result,
@@ -126,15 +124,15 @@ def _instances(explanation: Explanation) -> Iterator[str]:
         if report.reason:
             yield f"  {report.reason}"
         for check in report.checks:
-            text = check["output"].strip()
+            text = check.output.strip()
             if not text or text not in report.reason:
-                text = text if text.startswith(check["name"]) else f"{check['name']}: {text}".removesuffix(": ")
-                status = "still passing, but its last probe failed" if has_failed_probe(check) else check["status"]
+                text = text if text.startswith(check.name) else f"{check.name}: {text}".removesuffix(": ")
+                status = "still passing, but its last probe failed" if has_failed_probe(check) else check.status
                 yield f"  check {status}: {text}"
 
 
-def _callers(calls: Json) -> Iterator[str]:
-    if rows := callers.latest_first(msgspec.convert(calls.get("calls", ()), list[CallView])):
+def _callers(calls: Calls | None) -> Iterator[str]:
+    if calls and (rows := callers.latest_first(calls.calls)):
         yield from callers.table(rows[: callers.LISTED_MAX]).split("\n")
         if len(rows) > callers.LISTED_MAX:
             yield f"and {len(rows) - callers.LISTED_MAX:,} more"
@@ -153,7 +151,7 @@ def _mesh(explanation: Explanation) -> Iterator[str]:
 
 def _sites(explanation: Explanation) -> Iterator[str]:
     for site in explanation.sites:
-        yield f"{site['site']}: {site['ready']} of {site['instances']} ready{', stale' if site['stale'] else ''}"
+        yield f"{site.site}: {site.ready} of {site.instances} ready{', stale' if site.stale else ''}"
 
 
 def _lease(report: InstanceReport) -> str:
@@ -168,9 +166,9 @@ def _lease(report: InstanceReport) -> str:
 
 def _removals(explanation: Explanation) -> Iterator[str]:
     for event in explanation.removals:
-        heartbeat = event["last_heartbeat"] and f"last heartbeat {event['last_heartbeat']}"
-        actor = event["actor"] and f"by {event['actor']}"
-        yield "  ".join(filter(None, (event["time"], event["id"], event["kind"], heartbeat, actor, event["detail"])))
+        heartbeat = event.last_heartbeat and f"last heartbeat {event.last_heartbeat}"
+        actor = event.actor and f"by {event.actor}"
+        yield "  ".join(filter(None, (event.time, event.id, event.kind, heartbeat, actor, event.detail)))
 
 
 def _host(host: HostResolver | None) -> Iterator[str]:

@@ -9,19 +9,19 @@ from collections.abc import Callable, Mapping, Sequence
 from http import HTTPStatus
 from typing import Final
 
-import msgspec
-
 from discovery.api.schema.responses.instances import InstanceView
 from discovery.base import limits
 from discovery.base.model import CONTAINER_HOST, STATUSES
 from discovery.base.naming import environments
 from discovery.base.traffic.reach import CLUSTER_ADDRESS, CONTAINER_ID, HOST_ADDRESS
 from discovery.base.validation import address_rules
-from discovery.cli.common import options, output
-from discovery.cli.common.decoding import decode
+from discovery.cli.common import decoding, options, output
 from discovery.client import http
 from discovery.client.service_names import Service
 lazy from discovery.api.schema.responses.agents import Agents
+lazy from discovery.api.schema.responses.check_results import CheckResults
+lazy from discovery.api.schema.responses.events import Events
+lazy from discovery.api.schema.responses.services import Namespaces
 lazy from discovery.cli.explain import collect, diagnosis, instances
 
 Filter = Callable[[InstanceView], bool]
@@ -52,7 +52,7 @@ def on_host(client: http.Client, host: str) -> Filter:
         if not response.ok:
             output.hint("the agents cannot be listed, so instances that name no host are left out")
             return set()
-        return {agent.address for agent in decode(response, Agents).agents if agent.name == host}
+        return {agent.address for agent in decoding.decode(response, Agents).agents if agent.name == host}
 
     def is_on_host(instance: InstanceView) -> bool:
         if host in instance.addresses or host == instance.meta.get(HOST_ADDRESS):
@@ -97,7 +97,7 @@ def refuse_ambiguous(address: str, instances: Sequence[InstanceView]) -> None:
     for host, container in sorted(by_host.items())[:_NAMED_HOSTS_MAX]:
         cluster_address = container.meta.get(CLUSTER_ADDRESS)
         suffix = f" at {cluster_address}" if cluster_address else ""
-        places.append(f"{host} ({output.instance_name(msgspec.to_builtins(container))}{suffix})")
+        places.append(f"{host} ({output.instance_name(container)}{suffix})")
     if len(by_host) > len(places):
         places.append("and more")
     output.fail(
@@ -113,24 +113,24 @@ def reasons(client: http.Client, entries: Sequence[InstanceView]) -> dict[str, s
     for instance in entries:
         if instance.status != "ready" or _has_doubt(instance):
             by_service.setdefault(Service(instance.namespace, instance.service), []).append(instance)
-            name = output.instance_name(msgspec.to_builtins(instance))
+            name = output.instance_name(instance)
             found[name] = f"see `discovery explain {name}`"
     for service, members in list(by_service.items())[:EXPLAINED_SERVICES_MAX]:
         first = {instance.id: instance for instance in members[: instances.LISTED_MAX]}
-        results = options.read_optional(client, service.path("checks"), id=",".join(first)) or {}
-        recent = options.read_optional(client, http.path("events"), namespace=service.namespace, service=service.name)
-        events = recent["events"] if recent else []
-        for result in results.get("instances", ()):
-            view = msgspec.to_builtins(first[result["id"]])
-            _, reason = instances.why(view, result, events)
-            found[output.instance_name(view)] = output.shortened(reason, REASON_CHARS_MAX)
+        results = decoding.read_optional(client, service.path("checks"), CheckResults, id=",".join(first))
+        query = {"namespace": service.namespace, "service": service.name}
+        recent = decoding.read_optional(client, http.path("events"), Events, **query)
+        for result in results.instances if results else ():
+            instance = first[result.id]
+            _, reason = instances.why(instance, result, recent.events if recent else [])
+            found[output.instance_name(instance)] = output.shortened(reason, REASON_CHARS_MAX)
     return found
 
 
 def environment_hint(client: http.Client, namespace: str) -> str:
     """Return a hint if environments have the containers of a namespace under other names, or an empty string."""
-    page = options.read_optional(client, http.path("namespaces"), limit=limits.LIST_LIMIT_MAX) or {}
-    variants = environments.variants(namespace, page.get("namespaces", ()))
+    page = decoding.read_optional(client, http.path("namespaces"), Namespaces, limit=limits.LIST_LIMIT_MAX)
+    variants = environments.variants(namespace, page.namespaces if page else ())
     return f"environments have their containers of {namespace} in {', '.join(variants)}" if variants else ""
 
 

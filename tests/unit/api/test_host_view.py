@@ -9,9 +9,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec import convert
 from msgspec.structs import replace
 
 from discovery.api.agents import check_results
+from discovery.api.schema.responses.check_results import CheckResults
+from discovery.api.schema.responses.instances import InstanceView
 from discovery.base import feature_levels, limits
 from discovery.base.command import Deregister, DropToken, PutToken, Register, SetHold, SetHostMaintenance, SetStatus
 from discovery.base.config.schema import Config
@@ -1221,8 +1224,10 @@ async def test_declared_instance_is_explained_as_undelivered_until_the_cluster_h
     async def cause() -> str:
         instance = (await agent.client.request("GET", WEB)).json
         results = (await agent.client.request("GET", "/api/v1/namespaces/default/services/web/checks")).json
-        facts = Facts(Target("service", "web"), "cluster.local", results={"web": results["instances"][0]})
-        return report(facts, instance).cause
+        facts = Facts(
+            Target("service", "web"), "cluster.local", results={"web": convert(results, CheckResults).instances[0]}
+        )
+        return report(facts, convert(instance, InstanceView)).cause
 
     agent.cut()
     await agent.put(REGISTER, CONSUL)

@@ -216,7 +216,7 @@ async def test_explain_says_why_suspects_are_still_served(client, registry):
     mark(registry, 1, 2, 3)
     explanation = await explain(client, "web")
     assert all(report.in_dns for report in explanation.instances)
-    assert "more than half" in explanation.selection.steps[0]["detail"]
+    assert "more than half" in explanation.selection.steps[0].detail
 
 
 async def test_stale_server_hides_nothing_from_remote_callers(client, registry, monkeypatch):

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from discovery.api.schema import views
 from discovery.base.command import Put
+from discovery.base.conditions import Condition
 from discovery.base.model import Instance as Spec
 from discovery.base.model import InstanceRecord, Port
 from discovery.base.reserved_keys import service_addresses
@@ -244,7 +245,7 @@ async def test_full_range_is_the_reason_if_the_leader_reports_it(site):
     await turn_on(site, BALANCING, MAPPED)
     with Client([f"http://127.0.0.1:{site.client.port}"]) as client:
         facts = await asyncio.to_thread(collect.Collector(client.get).collect, "web", "default")
-    facts.conditions = {"n1": [{"name": "service_addresses_full", "remedy": "free some"}]}
+    facts.conditions = {"n1": [Condition("service_addresses_full", "has no free address", "free some")]}
 
     assert [finding.code for finding in service_address.diagnose(facts)] == ["service_address_range_full"]
 

@@ -7,6 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from discovery.base.command import Put
+from discovery.base.conditions import Condition
 from discovery.base.reserved_keys import service_addresses
 from discovery.base.traffic import container_meta, nat
 from discovery.base.traffic.projects import CallerGroup, ContainerService, GroupAddress, PrivateContainer
@@ -159,7 +160,7 @@ async def test_replica_behind_a_silent_tunnel_leaves_the_calls_to_the_others(sit
 )
 async def test_only_conditions_on_the_way_put_a_call_in_doubt(site, monkeypatch, on, name, what, may_call):
     def report(collector):
-        collector._facts.conditions = {on: [{"name": name, "what": what, "remedy": "fix it", "kind": "problem"}]}
+        collector._facts.conditions = {on: [Condition(name, what, "fix it")]}
 
     monkeypatch.setattr(collect.Collector, "_conditions", report)
     await start(site, [adopted(3), *HOSTS], DB, API)

@@ -2,20 +2,22 @@
 
 import pytest
 
+from discovery.api.schema.responses.resolve import Resolved, ResolvedRecord
+from discovery.api.schema.responses.services import PortView
 from discovery.cli.explain import target
 from discovery.cli.explain.diagnosis import diagnose
 from discovery.cli.explain.facts import Facts, Gap
 from discovery.cli.services import explain_text
+from harness.api import cluster_views, service_views
 
 API = "api.default.svc.cluster.local"
 WEB = "default/web"
-NXDOMAIN = {"rcode": "NXDOMAIN", "answers": [], "stale": False}
+NXDOMAIN = Resolved("NXDOMAIN", [], stale=False)
 
 
 def instance(id, *ports, **fields):
-    named = [{"name": name, "port": 80, "protocol": "tcp"} for name in ports]
-    base = {"id": id, "status": "ready", "addresses": ["10.0.0.1"], "ports": named, "meta": {}, "lease": None}
-    return base | {"tags": [], "dns": [API, f"{id}.{API}"]} | fields
+    named = tuple(PortView(name, 80, "tcp") for name in ports)
+    return service_views.instance(id, service="api", ports=named, **fields)
 
 
 MESHED = instance("a", "mesh-http", "envoy-metrics")
@@ -23,11 +25,8 @@ MESHED = instance("a", "mesh-http", "envoy-metrics")
 
 def facts_of(members=(MESHED,), allow_from=(WEB,), name="api", **fields):
     parsed = target.parse(name, namespace="default", zone="cluster.local", namespaces=[], consul_zone="consul")
-    service = {"namespace": "default", "name": "api", "type": "headless", "publish_not_ready": False, "dns": [API]}
-    service |= {"instances": len(members), "ready": len(members)}
-    service |= {} if allow_from is None else {"allow_from": list(allow_from)}
-    answer = {"name": API, "type": "A", "ttl": 5, "data": "10.0.0.1"}
-    responses = {"A": {"rcode": "NOERROR", "answers": [answer], "stale": False}}
+    service = service_views.service("api", instances=len(members), ready=len(members), allow_from=tuple(allow_from))
+    responses = {"A": Resolved("NOERROR", [ResolvedRecord(API, "A", 5, "10.0.0.1")], stale=False)}
     fields = {"service": service, "instances": list(members), "responses": responses} | fields
     return Facts(parsed, "cluster.local", **fields)
 
@@ -45,8 +44,12 @@ def findings(explanation):
         ({"allow_from": []}, False, ["error no_callers"]),
         ({"members": [instance("a", "http")]}, False, ["error no_mesh_port"]),
         ({"members": [], "responses": {"A": NXDOMAIN}}, False, ["error no_service"]),
-        ({"members": [instance("a", "mesh-http", site="east")]}, False, ["error no_mesh_port"]),
-        ({"members": [MESHED | {"status": "draining"}]}, False, ["error mesh_not_ready", "warning draining"]),
+        ({"members": [instance("a@east", "mesh-http", namespace="default@east")]}, False, ["error no_mesh_port"]),
+        (
+            {"members": [instance("a", "mesh-http", status="draining")]},
+            False,
+            ["error mesh_not_ready", "warning draining"],
+        ),
         ({"members": [MESHED, instance("b", "http")]}, True, ["warning no_sidecar"]),
         ({"members": [instance("a", "mesh-http", "http")]}, True, ["warning plain_port"]),
         ({"members": [instance("a", "mesh-http", None)]}, True, ["warning plain_port"]),
@@ -54,9 +57,13 @@ def findings(explanation):
         ({"name": "v2._tag.api"}, False, ["error no_mesh_port"]),
         ({"name": "default@east/api"}, False, ["error mesh_site"]),
         ({"identity_refusal": "no CA key"}, False, ["error no_identity"]),
-        ({"cluster": {"leader": "n1", "level": 14}}, True, ["warning too_old"]),
-        ({"cluster": {"leader": None, "level": 0}}, True, ["warning stale"]),
-        ({"cluster": {"leader": None, "level": 0}, "allow_from": []}, False, ["error no_callers", "warning stale"]),
+        ({"cluster": cluster_views.cluster(leader="n1", level=14)}, True, ["warning too_old"]),
+        ({"cluster": cluster_views.cluster(leader=None, level=0)}, True, ["warning stale"]),
+        (
+            {"cluster": cluster_views.cluster(leader=None, level=0), "allow_from": []},
+            False,
+            ["error no_callers", "warning stale"],
+        ),
         ({"members": [instance("a", "http")], "instances_complete": False}, None, ["warning no_mesh_port"]),
         ({"service": None, "members": [], "gaps": [Gap("the service", 403, "")]}, None, ["warning permission"]),
         ({"service": None, "members": [], "service_missing": True, "responses": {}}, False, ["error no_service"]),
@@ -84,7 +91,6 @@ def test_denial_is_not_claimed_for_a_sidecar_without_a_leader(allow_from):
         ({"allow_from": []}, ["warning no_callers"]),
         ({"members": [instance("a", "http")]}, ["warning no_mesh_port"]),
         ({"members": [instance("a", "http")], "allow_from": []}, []),
-        ({"members": [instance("a", "http")], "allow_from": None}, []),
     ],
 )
 def test_name_of_a_mesh_service_resolves(fields, expected):

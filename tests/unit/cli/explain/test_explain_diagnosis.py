@@ -7,16 +7,25 @@ from dataclasses import replace
 
 import pytest
 
+from discovery.api.schema.responses.check_results import ConsulNames
+from discovery.api.schema.responses.holds import InstanceHolds
+from discovery.api.schema.responses.instances import CheckView
+from discovery.api.schema.responses.leases import LeaseView
+from discovery.api.schema.responses.resolve import Resolved, ResolvedRecord
+from discovery.api.schema.responses.services import PortView
+from discovery.base.conditions import Condition
 from discovery.base.model import STATUSES
 from discovery.base.syntax import resolv_conf
 from discovery.base.system import netlink
 from discovery.base.traffic import marks
+from discovery.base.traffic.hosts import HostNetwork
 from discovery.cli.explain import collect, instances, target
 from discovery.cli.explain.diagnosis import diagnose
 from discovery.cli.explain.facts import Facts, Gap, HostResolver, Lookup
 from discovery.cli.explain.instances import why
 from discovery.cli.services import explain_text
 from harness.api import cluster_views, service_views
+from harness.api.service_views import event, instance_results
 
 ZONE = "cluster.local"
 WEB = f"web.default.svc.{ZONE}"
@@ -30,33 +39,27 @@ def parse(name):
     )
 
 
+CHECK = CheckView(type="http", interval=1, timeout=1, success_threshold=1, failure_threshold=1, on_failure="not_ready")
+LEADERLESS = cluster_views.cluster(leader=None)
+
+
 def instance(id="a", status="ready", **fields):
-    base = {"id": id, "status": status, "addresses": ["10.0.0.7"], "ports": [], "tags": [], "meta": {}, "lease": None}
-    return base | {"dns": [WEB, f"{id}.{WEB}"]} | fields
+    return service_views.instance(id, status=status, **{"addresses": ("10.0.0.7",)} | fields)
 
 
-def check(type="http", status="critical", output="status 500", scope="instance", notes=""):
-    return {
-        "name": "c",
-        "type": type,
-        "status": status,
-        "output": output,
-        "scope": scope,
-        "notes": notes,
-        "agent": "n2",
-    }
+def check(type="http", status="critical", output="status 500", **fields):
+    return service_views.check_result(type=type, status=status, output=output, agent="n2", **fields)
 
 
 def facts_of(*members, name=WEB, port=53, **fields):
-    ready = [member for member in members if member["status"] == "ready"]
-    answers = [{"name": f"{WEB}.", "type": "A", "ttl": 5, "data": member["addresses"][0]} for member in ready]
-    service = {"namespace": "default", "name": "web", "type": "headless", "publish_not_ready": False, "dns": [WEB]}
-    node = instance("n1", addresses=["10.0.0.1"], ports=[{"name": "dns", "port": port, "protocol": "udp"}])
+    ready = [member for member in members if member.status == "ready"]
+    answers = [ResolvedRecord(f"{WEB}.", "A", 5, member.addresses[0]) for member in ready]
+    node = instance("n1", addresses=("10.0.0.1",), ports=(PortView("dns", port, "udp"),))
     return Facts(
         parse(name),
         ZONE,
-        responses={"A": {"rcode": "NOERROR" if answers else "NXDOMAIN", "answers": answers, "stale": False}},
-        service=service | {"instances": len(members), "ready": len(ready)},
+        responses={"A": Resolved("NOERROR" if answers else "NXDOMAIN", answers, stale=False)},
+        service=service_views.service(instances=len(members), ready=len(ready)),
         instances=list(members),
         nodes=[node],
         **fields,
@@ -112,18 +115,18 @@ def test_other_names(name, expected):
         (instance(status="not_ready"), [check()], "check_failing", "status 500"),
         (instance(status="not_ready"), [check("ttl", output="TTL expired")], "ttl_check_expired", "TTL expired"),
         (instance(status="not_ready", node="e1"), [check(), check("agent")], "agent_failed", "e1"),
-        (instance(status="not_ready", checks=[{}]), [check(status="unknown")], "check_pending", "n2"),
+        (instance(status="not_ready", checks=(CHECK,)), [check(status="unknown")], "check_pending", "n2"),
     ],
 )
 def test_verdict_names_why_the_only_instance_is_out_of_dns(member, checks, code, phrase):
-    explanation = diagnose(facts_of(member, results={"a": {"checks": checks}}))
+    explanation = diagnose(facts_of(member, results={"a": instance_results(*checks)}))
     (finding,) = explanation.findings
     assert (explanation.resolves, finding.severity, finding.code) == (False, "error", code)
     assert phrase in explanation.verdict
 
 
 def test_remedy_of_a_consul_maintenance_has_the_quoted_service_id():
-    result = {"checks": [check("maintenance")], "consul": {"service": "web", "id": "web {1}", "node": "n1"}}
+    result = instance_results(check("maintenance"), consul=ConsulNames("web", "web {1}", "n1"))
 
     [finding] = diagnose(facts_of(instance(status="maintenance"), results={"a": result})).findings
 
@@ -135,28 +138,28 @@ def test_remedy_of_a_consul_maintenance_has_the_quoted_service_id():
     [("ttl", "no output"), ("script", "no output"), ("external", "no output"), ("http", "no result yet")],
 )
 def test_empty_output_means_no_result_only_for_a_probe(type, text):
-    _, reason = why(instance(status="not_ready"), {"checks": [check(type, output="")]}, [])
+    _, reason = why(instance(status="not_ready"), instance_results(check(type, output="")), [])
 
     assert reason == f"fails a check: c: {text}"
 
 
 def test_failure_of_a_check_at_another_agent_outlasts_a_drain():
     events = [
-        {"id": "a", "kind": "check_failed", "detail": "status 503"},
-        {"id": "a", "kind": "updated", "detail": "status not_ready -> draining"},
-        {"id": "a", "kind": "updated", "detail": "status draining -> not_ready"},
+        event("check_failed", detail="status 503"),
+        event("updated", detail="status not_ready -> draining"),
+        event("updated", detail="status draining -> not_ready"),
     ]
-    member = instance(status="not_ready", checks=[{}])
+    member = instance(status="not_ready", checks=(CHECK,))
 
-    _, reason = why(member, {"checks": [check(status="unknown")]}, events)
+    _, reason = why(member, instance_results(check(status="unknown")), events)
 
     assert reason == "fails a check: status 503"
 
 
 def test_check_below_its_failure_threshold_is_shown_as_failing():
     name = "http 10.0.0.1:80/"
-    check = {"id": "checks[0]", "name": name, "type": "http", "status": "passing", "output": f"{name}: timed out"}
-    explanation = diagnose(facts_of(instance(), results={"a": {"checks": [check]}}))
+    probed = check(status="passing", output=f"{name}: timed out", id="checks[0]", name=name)
+    explanation = diagnose(facts_of(instance(), results={"a": instance_results(probed)}))
     [finding] = explanation.findings
     assert (explanation.resolves, finding.severity, finding.code) == (True, "warning", "probe_failed")
     assert f"failed its last probe, but is still ready: {name}: timed out" in finding.message
@@ -165,19 +168,19 @@ def test_check_below_its_failure_threshold_is_shown_as_failing():
 
 
 def test_braked_instance_is_a_warning():
-    facts = facts_of(instance(lease={"ttl": 10, "remaining": 0}), results={"a": {"braked": True}})
-    facts.service["braked"] = 1
+    facts = facts_of(instance(lease=LeaseView("1", 10, 0)), results={"a": instance_results(braked=True)})
+    facts.service.braked = 1
     assert (diagnose(facts).resolves, codes(facts)) == (True, ["brake"])
     assert "expired lease" in explain_text.render(diagnose(facts))
 
 
 def test_last_heartbeat_follows_from_the_time_left():
-    facts = facts_of(instance(lease={"ttl": 10, "remaining": 7.5}))
+    facts = facts_of(instance(lease=LeaseView("1", 10, 7.5)))
     assert "last heartbeat 2.5 s ago, 7.5 s left" in explain_text.render(diagnose(facts))
 
 
 def test_stale_data_is_reported():
-    assert codes(facts_of(instance(), cluster={"leader": None})) == ["stale"]
+    assert codes(facts_of(instance(), cluster=LEADERLESS)) == ["stale"]
 
 
 def test_verdict_from_stale_data_says_so():
@@ -192,7 +195,7 @@ def test_verdict_is_open_without_permission_to_resolve():
 
 
 def test_text_of_users_is_escaped():
-    results = {"a": {"checks": [check(output="\x1b[31mZürich\nerror: forged")]}}
+    results = {"a": instance_results(check(output="\x1b[31mZürich\nerror: forged"))}
     rendered = explain_text.render(diagnose(facts_of(instance(status="not_ready"), results=results)))
     assert r"\x1b[31mZürich\nerror: forged" in rendered
     assert "\x1b" not in rendered
@@ -233,7 +236,7 @@ def test_remedy_for_systemd_resolved_is_the_setup_command():
 
 def test_cname_that_the_resolver_does_not_follow_is_reported():
     facts = facts_of(instance(), host=HostResolver(("10.0.0.1",), name=FAILED, control=FOUND))
-    facts.responses["A"]["answers"][0].update(type="CNAME", data="db.example.")
+    facts.responses["A"].answers = [ResolvedRecord(f"{WEB}.", "CNAME", 5, "db.example.")]
     assert codes(facts) == ["resolver_cname"]
 
 
@@ -277,19 +280,19 @@ def test_any_name_gets_a_bounded_explanation_with_a_cause_and_remedies(seed):
 def test_instance_with_a_warning_is_not_in_dns_under_only_passing():
     facts = facts_of(instance(warning=True), name="web.service.consul")
     assert [report.in_dns for report in diagnose(facts).instances] == [True]
-    facts.responses["A"] = {"rcode": "NXDOMAIN", "answers": [], "stale": False, "only_passing": True}
+    facts.responses["A"] = Resolved("NXDOMAIN", [], stale=False, only_passing=True)
     assert [report.in_dns for report in diagnose(facts).instances] == [False]
     assert codes(facts) == ["only_passing"]
 
 
 def test_servfail_from_a_loaded_zone_is_a_cname_loop():
     facts = facts_of(instance(addresses=[WEB]))
-    facts.responses["A"] = {"rcode": "SERVFAIL", "answers": [], "stale": False, "zone": ZONE}
+    facts.responses["A"] = Resolved("SERVFAIL", [], stale=False, zone=ZONE)
     assert codes(facts) == ["cname_loop"]
 
 
 def test_label_error_of_another_container_is_replaced_by_a_pointer_to_the_log():
-    condition = {"name": "container_labels", "what": "refuses db-1", "remedy": "correct it", "kind": "advice"}
+    condition = Condition("container_labels", "refuses db-1", "correct it", "advice")
 
     explanation = diagnose(facts_of(conditions={"e1": [condition, condition]}))
 
@@ -300,11 +303,11 @@ def test_label_error_of_another_container_is_replaced_by_a_pointer_to_the_log():
 
 
 def test_expiry_behind_a_service_address_is_named_before_another_instance_is_advised():
-    expiry = {"id": "db-1", "kind": "expired", "revision": 5, "time": "12:00", "detail": ""}
-    answer = {"name": f"{WEB}.", "type": "A", "ttl": 1, "data": "10.210.255.1"}
+    expiry = event("expired", "db-1", time="12:00")
+    answer = ResolvedRecord(f"{WEB}.", "A", 1, "10.210.255.1")
     facts = facts_of(events=[expiry])
-    facts.service |= {"address": answer["data"], "address_obstacle": None, "service_address": True}
-    facts.responses["A"] |= {"rcode": "NOERROR", "answers": [answer]}
+    facts.service = service_views.service(address=answer.data, service_address=True)
+    facts.responses["A"] = Resolved("NOERROR", [answer], stale=False)
 
     explanation = diagnose(facts)
 
@@ -313,7 +316,7 @@ def test_expiry_behind_a_service_address_is_named_before_another_instance_is_adv
 
 
 def test_rejection_of_another_container_is_not_given_as_the_cause():
-    condition = {"name": "registration", "what": "refuses db-1", "remedy": "correct it", "kind": "problem"}
+    condition = Condition("registration", "refuses db-1", "correct it", "problem")
 
     _, refused = diagnose(facts_of(conditions={"e1": [condition]})).findings
 
@@ -332,7 +335,7 @@ def test_unready_container_is_named_with_its_host_and_log():
 
 
 def test_condition_of_a_host_is_shown_if_it_can_concern_the_name():
-    conditions = {"e1": [{"name": "engine", "what": "has no engine", "remedy": "start it", "kind": "problem"}]}
+    conditions = {"e1": [Condition("engine", "has no engine", "start it", "problem")]}
 
     assert "host_condition" in codes(facts_of(conditions=conditions))
     assert "host_condition" in codes(facts_of(instance(host="e1"), conditions=conditions))
@@ -341,8 +344,8 @@ def test_condition_of_a_host_is_shown_if_it_can_concern_the_name():
 
 @pytest.mark.parametrize("status", ["ready", "draining"])
 def test_verdict_says_that_the_nodes_refuse_the_token_of_the_edge(status):
-    condition = {"name": "token", "what": "has a revoked token", "remedy": "join again", "kind": "problem"}
-    cluster = {"node": "e1", "leader": None, "conditions": [condition]}
+    condition = Condition("token", "has a revoked token", "join again", "problem")
+    cluster = cluster_views.cluster(node="e1", leader=None, conditions=[condition])
 
     explanation = diagnose(facts_of(instance(status=status), cluster=cluster, conditions={"e1": [condition]}))
 
@@ -351,8 +354,8 @@ def test_verdict_says_that_the_nodes_refuse_the_token_of_the_edge(status):
 
 
 def test_remedy_ends_each_hold_of_an_instance():
-    held = cluster_views.as_json(service_views.instance()) | instance(status="maintenance", host="e1")
-    [finding] = diagnose(facts_of(held | {"holds": ["drain", "host_maintenance"]})).findings
+    held = instance(status="maintenance", host="e1", holds=("drain", "host_maintenance"))
+    [finding] = diagnose(facts_of(held)).findings
     assert finding.code == "host_maintenance"
     assert finding.remedy == "Run: discovery undrain default/web/a && discovery maintenance off --host e1"
 
@@ -361,14 +364,15 @@ def test_remedy_ends_each_hold_of_an_instance():
     ("place", "argument"), [({"node": "rack 1;$x"}, "'rack 1;$x'"), ({"addresses": ["10.0.0.9"]}, "10.0.0.9")]
 )
 def test_remedy_for_a_host_drain_can_be_pasted_into_a_shell(place, argument):
-    held = cluster_views.as_json(service_views.instance()) | instance(status="draining", host="", holds=["host_drain"])
-    [finding] = diagnose(facts_of(held | place)).findings
+    held = instance(status="draining", holds=("host_drain",), **place)
+    [finding] = diagnose(facts_of(held)).findings
     assert finding.remedy == f"Run: discovery undrain --host {argument}"
 
 
 def test_hold_without_an_instance_is_shown():
-    absent = {"namespace": "default", "service": "web", "id": "b", "holds": ["maintenance"], "is_registered": False}
-    absent |= {"weight": None, "since": None, "host": "", "addresses": []}
+    absent = InstanceHolds(
+        "default", "web", "b", ("maintenance",), None, None, is_registered=False, host="", addresses=()
+    )
     [finding] = diagnose(facts_of(instance(), holds=[absent])).findings
     assert finding.message == "Instance b is not registered, but has an operator's hold: maintenance."
 
@@ -378,15 +382,14 @@ def test_hold_without_an_instance_is_shown():
     [(False, "a, was lost (exit status 3) at", "Read its log"), (True, "a, was deregistered at", "Register it again")],
 )
 def test_failed_command_is_told_from_a_planned_stop(planned, cause, remedy):
-    event = {"id": "a", "kind": "deregistered", "time": "2026-01-01T00:00:00Z", "revision": 5}
-    event |= {"detail": "exit status 3", "planned": planned}
-    [finding] = diagnose(facts_of(events=[event])).findings
+    removal = event("deregistered", time="2026-01-01T00:00:00Z", detail="exit status 3", planned=planned)
+    [finding] = diagnose(facts_of(events=[removal])).findings
     assert cause in finding.message
     assert finding.remedy.startswith(remedy)
 
 
 def test_crash_loop_is_reported_while_the_name_resolves():
-    crash = {"id": "a", "kind": "container_died", "time": "2026-01-01T00:00:00Z", "detail": "exit 1", "planned": False}
+    crash = event("container_died", time="2026-01-01T00:00:00Z", detail="exit 1", planned=False)
     [finding] = diagnose(facts_of(instance(), events=[crash], crashes=8)).findings
     assert finding.code == "crash_loop"
     assert "8 times" in finding.message
@@ -394,7 +397,7 @@ def test_crash_loop_is_reported_while_the_name_resolves():
 
 
 def test_verdict_separates_its_reasons_with_periods():
-    facts = facts_of(instance(status="not_ready"), cluster={"leader": None})
+    facts = facts_of(instance(status="not_ready"), cluster=LEADERLESS)
     assert "not_ready. " in diagnose(facts).verdict
 
 
@@ -403,8 +406,8 @@ def test_failed_lookup_names_the_silent_name_server(monkeypatch):
     facts = facts_of(instance("i1"))
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as silent:
         silent.bind(("127.0.0.1", 0))
-        network = {"name_servers": [f"127.0.0.1:{silent.getsockname()[1]}"]}
-        facts.agents = [{"name": "e1", "status": "alive", "network": network}]
+        network = HostNetwork(name_servers=(f"127.0.0.1:{silent.getsockname()[1]}",))
+        facts.agents = [cluster_views.agent("e1", network=network)]
         facts.host = collect.inspect_host(facts, lambda name: [], timeout_s=0.05)
     assert "resolver_unanswered" in [finding.code for finding in diagnose(facts).findings]
 
@@ -414,11 +417,12 @@ def test_host_behind_a_load_balancer_is_told_to_use_its_edge(monkeypatch, tmp_pa
     monkeypatch.setattr(collect, "RESOLV_CONF", tmp_path / "resolv.conf")
     monkeypatch.setattr(netlink, "addresses", list)
     monkeypatch.setattr(collect.dns_probe, "failures", lambda servers, _: dict.fromkeys(servers, "no response"))
-    facts = facts_of(instance("i1"), cluster={"leader": "n1", "members": [{"external_url": "https://lb.example:443"}]})
+    member = cluster_views.member(external_url="https://lb.example:443")
+    facts = facts_of(instance("i1"), cluster=cluster_views.cluster(members=[member]))
     facts.nodes = [instance("n1")]
     facts.agents = [
-        {"name": "e1", "status": "alive", "network": {"name_servers": ["127.0.0.1:8600"]}},
-        {"name": "n1", "status": "alive", "network": {"addresses": ["192.0.2.1"], "name_servers": ["192.0.2.1:53"]}},
+        cluster_views.agent("e1", network=HostNetwork(name_servers=("127.0.0.1:8600",))),
+        cluster_views.agent("n1", network=HostNetwork(("192.0.2.1",), name_servers=("192.0.2.1:53",))),
     ]
 
     facts.host = collect.inspect_host(facts, lambda name: [])

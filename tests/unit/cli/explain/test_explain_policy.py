@@ -4,7 +4,16 @@ from collections import Counter
 from types import SimpleNamespace
 
 import pytest
+from msgspec.structs import asdict
 
+from discovery.api.schema.responses.resolve import Resolved, ResolvedRecord
+from discovery.api.schema.responses.selection import (
+    PositionView,
+    Selection,
+    SelectionGroup,
+    SelectionOutcome,
+    SelectionStep,
+)
 from discovery.base.model import Policy
 from discovery.base.traffic.selection import Position, profile, select
 from discovery.base.traffic.selection_outcome import outcomes
@@ -12,43 +21,42 @@ from discovery.cli.explain import instances, policy, target
 from discovery.cli.explain.diagnosis import diagnose
 from discovery.cli.explain.facts import Facts, HostResolver, Lookup
 from discovery.cli.services import explain_text
+from harness.api import service_views
 
 WEB = "web.default.svc.cluster.local"
 CONTROL = Lookup("discovery.system.svc.cluster.local.", ("10.9.9.9",))
 HERE = Position("n1", "eu/a")
-DEFAULTS = {"prefer": [], "prefer_min": 1, "use_priority": False, "use_weight": False, "split": {}}
 
 
 def instance(number, *tags, **fields):
-    id = f"i{number}"
-    base = {"id": id, "status": "ready", "addresses": [f"10.0.0.{number}"], "ports": [], "meta": {}, "lease": None}
-    return base | {"tags": tags, "dns": [WEB, f"{id}.{WEB}"], "host": "h", "locality": "eu/a", "priority": 0} | fields
+    fields = {"host": "h", "locality": "eu/a"} | fields
+    return service_views.instance(f"i{number}", addresses=(f"10.0.0.{number}",), tags=tags, **fields)
 
 
 def facts_of(members, name=WEB, position=HERE, **settings):
     """Return the facts that a server gives for these instances. The DNS answer has the first group."""
     parsed = target.parse(name, namespace="default", zone="cluster.local", namespaces=[], consul_zone="consul")
-    service = {"namespace": "default", "name": "web", "type": "headless", "publish_not_ready": False, "dns": [WEB]}
-    service |= {"instances": len(members), "ready": len(members)} | DEFAULTS | settings
+    service = service_views.service(instances=len(members), ready=len(members), **settings)
     facts = Facts(parsed, "cluster.local", service=service, instances=members)
-    split = tuple((tag, share * 100) for tag, share in service["split"].items())
-    rules = Policy(tuple(service["prefer"]), use_priority=service["use_priority"], split=split)
-    matches = [each for each in members if each["status"] == "ready" and not instances.mismatch(facts, each)]
-    candidates = [SimpleNamespace(**each, agent=each["host"], weight=1, suspect="") for each in matches]
+    split = tuple((tag, share * 100) for tag, share in service.split.items())
+    rules = Policy(tuple(service.prefer), use_priority=service.use_priority, split=split)
+    matches = [each for each in members if each.status == "ready" and not instances.mismatch(facts, each)]
+    candidates = [SimpleNamespace(asdict(each), agent=each.host, suspect="", view=each) for each in matches]
     decision, chosen = select(candidates, rules, position)
     groups = [
-        {"tag": group.tag or None, "percent": 0, "tier": None, "size": group.size, "instances": list(map(vars, found))}
+        SelectionGroup(group.tag or None, 0, None, group.size, [each.view for each in found])
         for group, found in zip(decision.groups, chosen, strict=True)
     ]
-    steps = [step._asdict() for step in decision.steps]
-    facts.selection = {"position": {"host": position.agent, "locality": position.locality}, "groups": groups}
-    facts.selection["steps"] = steps
+    steps = [SelectionStep(step.rule, step.detail) for step in decision.steps]
+    facts.selection = Selection(PositionView(position.agent, position.locality), None, False, groups, steps, 1)
     results = outcomes(
         candidates, decision, Counter(profile(each, rules, position) for each in candidates), rules, position
     )
-    facts.outcomes = {each.id: result._asdict() for each, result in zip(candidates, results, strict=True)}
-    answers = [{"name": WEB, "type": "A", "ttl": 5, "data": each.addresses[0]} for each in chosen[0]]
-    facts.responses = {"A": {"rcode": "NOERROR", "answers": answers, "stale": False}}
+    facts.outcomes = {
+        each.id: SelectionOutcome(each.id, *result) for each, result in zip(candidates, results, strict=True)
+    }
+    answers = [ResolvedRecord(WEB, "A", 5, each.addresses[0]) for each in chosen[0]]
+    facts.responses = {"A": Resolved("NOERROR", answers, stale=False)}
     return facts
 
 
@@ -125,7 +133,7 @@ def test_resolver_that_does_not_forward_an_extra_zone_is_reported():
 def test_list_has_every_group_and_unselected_instances():
     members = [instance(number, "v1" if number < 50 else "v0" if number < 99 else "v2") for number in range(100)]
     listed = diagnose(facts_of(members, split={"v1": 90, "v2": 10})).selection.instances
-    assert Counter(each["rule"] or each["tags"][0] for each in listed) == {"v1": 10, "v2": 1, "split": 9}
+    assert Counter(each.rule or each.tags[0] for each in listed) == {"v1": 10, "v2": 1, "split": 9}
 
 
 def test_filter_that_the_route_cannot_express_gives_no_selection():
@@ -154,8 +162,8 @@ def test_instance_that_registered_with_weight_0_is_told_why_it_gets_no_calls():
     idle = instance(1)
     other = instance(2)
     facts = facts_of([idle, other])
-    idle["weight"] = 0
-    other["weight"] = 1
+    idle.weight = 0
+    other.weight = 1
 
     assert instances.report(facts, idle).reason == "has weight 0, so callers that use weights choose the others"
     assert instances.report(facts, other).reason == ""
