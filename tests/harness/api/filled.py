@@ -1,19 +1,26 @@
 """Complete the fake responses of tests, so that a test names only the fields that matter to it."""
 
+from typing import Any
+
 import msgspec
 from msgspec import inspect
 
-_EMPTY = {inspect.StrType: "", inspect.IntType: 0, inspect.FloatType: 0.0, inspect.BoolType: False}
+_EMPTY: dict[object, object] = {
+    inspect.StrType: "",
+    inspect.IntType: 0,
+    inspect.FloatType: 0.0,
+    inspect.BoolType: False,
+}
 
 
-def filled(struct, body):
+def filled(struct: type[msgspec.Struct], body: dict[str, Any]) -> Any:
     """Return the JSON of a response type: ``body``, with an empty value for each required field that it lacks."""
     document = _fill(inspect.type_info(struct), body)
     msgspec.convert(document, struct)
     return document
 
 
-def _fill(info, value):
+def _fill(info: inspect.Type, value: Any) -> Any:
     match info, value:
         case inspect.Metadata(), _:
             return _fill(info.type, value)
@@ -32,7 +39,7 @@ def _fill(info, value):
     return value
 
 
-def _empty(info):
+def _empty(info: inspect.Type) -> object:
     match info:
         case inspect.Metadata():
             return _empty(info.type)
