@@ -1,7 +1,7 @@
 """Send requests, and decode the responses into the types of :mod:`discovery.api.schema.responses`."""
 
 from collections.abc import Callable, Iterator
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 import msgspec
 
@@ -21,6 +21,13 @@ class Page(Protocol):
     @property
     def next(self) -> str | msgspec.UnsetType:
         """The parameter ``after`` for the next page, if there is one."""
+
+
+class Decoded[Body](NamedTuple):
+    """An object of a response twice: ``view`` for the command to read, and ``document`` for it to pass on."""
+
+    view: Body
+    document: Document
 
 
 def decode[Body](response: Response, type: type[Body]) -> Body:
@@ -55,7 +62,17 @@ def document(response: Response) -> Document:
 
 def documents(response: Response, field: str) -> list[Document]:
     """Return the entries of a list in the body, each with all its fields."""
-    return msgspec.convert(document(response)[field], list[dict[str, object]])
+    return entries(document(response), field)
+
+
+def entries(document: Document, field: str) -> list[Document]:
+    """Like :func:`documents`, for a body that is already parsed."""
+    return msgspec.convert(document[field], list[dict[str, object]])
+
+
+def decode_both[Body](response: Response, type: type[Body]) -> Decoded[Body]:
+    """Like :func:`decode`, and keep the :func:`document`."""
+    return Decoded(decode(response, type), document(response))
 
 
 def get(client: http.Client, path: str, **query: object) -> Response:

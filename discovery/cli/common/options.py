@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, Final, cast
 
 import click
+import msgspec
 
 from discovery.base import limits
 from discovery.base.access import host_tokens
@@ -25,6 +26,7 @@ from discovery.client import http, profile
 from discovery.client.http import API, TIMEOUT_S, Client, InvalidServer, Response, Unreachable
 from discovery.client.login import Login
 from discovery.client.servers import to_list
+lazy from discovery.api.schema.responses.services import Namespaces, Services
 lazy from discovery.client.follower import Follower  # it loads logging
 
 _SETTINGS: Final = "discovery.settings"
@@ -351,8 +353,11 @@ def _complete(ctx: click.Context, param: click.Parameter, incomplete: str) -> li
             settings = profile.resolve(ctx.params.get("servers") or (), token_file=token_file)
             _set_ca_file(ctx, param, settings.ca_file)
             with Client(settings.servers, _read_token(ctx, settings), COMPLETION_TIMEOUT_S / 2) as client:
-                body = client.get(f"{http.path('namespaces', *segments)}?limit={limits.LIST_LIMIT_MAX}").json()
-            names.extend([parent + each["name"] for each in body["services"]] if segments else body["namespaces"])
+                body = client.get(f"{http.path('namespaces', *segments)}?limit={limits.LIST_LIMIT_MAX}").body
+            if segments:
+                names.extend(parent + each.name for each in msgspec.json.decode(body, type=Services).services)
+            else:
+                names.extend(msgspec.json.decode(body, type=Namespaces).namespaces)
 
     threads.run_each(fetch, [given + slash], COMPLETION_TIMEOUT_S)  # the client's timeout does not cover a name lookup
     return [name for name in names if name.startswith(incomplete) and name.isprintable()]

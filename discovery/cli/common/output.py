@@ -252,16 +252,16 @@ def warn_of_restored_tokens(names: Sequence[str]) -> None:
         note("hint: repeat each `discovery tokens revoke` and `discovery tokens rotate` that came after the backup")
 
 
-def print_notes(view: Mapping[str, Any]) -> None:
+def print_notes(notes: Sequence[str] | msgspec.UnsetType) -> None:
     """Print the server's notes on a write that has less effect than it asked for, such as a capped DNS TTL."""
-    for text in view.get("notes", ()):
+    for text in notes or ():
         note(f"note: {text}")
 
 
-def note_next_page(body: Mapping[str, Any]) -> None:
+def note_next_page(after: str | msgspec.UnsetType) -> None:
     """Say how to fetch the next page of a list, if there is one."""
-    if body.get("next"):
-        note(f"more entries follow; continue with --after {body['next']}")
+    if after:
+        note(f"more entries follow; continue with --after {after}")
 
 
 def note(message: str) -> None:

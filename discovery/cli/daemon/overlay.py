@@ -5,12 +5,13 @@ from pathlib import Path
 
 import click
 
-from discovery.cli.common import options, output
+from discovery.cli.common import decoding, options, output
 from discovery.cli.common.command import Group
 from discovery.cli.daemon import overlay_openings
 from discovery.cli.setup import commands
 from discovery.client import http
 lazy from discovery.base.config.loader import load_with_errors
+lazy from discovery.base.reserved_keys.overlay_blocks import OverlayHosts
 lazy from discovery.base.system import log, process
 lazy from discovery.cli.setup import containers, engine_setting, overlay_removal, overlay_runner, runners, steps
 lazy from discovery.cli.setup import overlay as setup
@@ -103,23 +104,23 @@ def remove(config_dir: Path | None, timeout_s: float) -> None:
 @options.client
 def show(as_json: bool, client: http.Client) -> None:
     """List the hosts that have the overlay, and the openings."""
-    body = options.read(client, http.path("overlay"))
+    body, document = decoding.decode_both(decoding.get(client, http.path("overlay")), OverlayHosts)
     rows = [
         (
-            each["name"],
-            each["address"],
-            each["block"],
-            "alive" if each["alive"] else "failed",
-            "private" if each.get("has_private_projects") else "open",
-            each.get("environment") or None,
+            each.name,
+            each.address,
+            each.block,
+            "alive" if each.alive else "failed",
+            "private" if each.has_private_projects else "open",
+            each.environment or None,
         )
-        for each in body["hosts"]
+        for each in body.hosts
     ]
     headings = ("HOST", "ADDRESS", "BLOCK", "STATUS", "PROJECTS", "ENVIRONMENT")
     text = output.table(headings, rows) if rows else "no host has the overlay"
-    if openings := [(each["target"], each["caller"]) for each in body.get("openings", ())]:
+    if openings := [(each.target, each.caller) for each in body.openings]:
         text += "\n\n" + output.table(("TARGET", "OPEN TO"), openings)
-    output.show(body, text, as_json)
+    output.show(document, text, as_json)
 
 
 @overlay.command()

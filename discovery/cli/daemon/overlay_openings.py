@@ -2,22 +2,22 @@
 
 import re
 import shlex
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from http import HTTPStatus
-from typing import Any, Final
+from typing import Final
 
 import click
-import msgspec
 
 from discovery.base import limits
 from discovery.cli.common import callers, decoding, options, output
 from discovery.cli.common.command import Command
 from discovery.client import http
 from discovery.client.service_names import Service
-lazy from discovery.api.schema.responses.agents import AgentView
+lazy from discovery.api.schema.responses.agents import Agents, AgentView
 lazy from discovery.api.schema.responses.calls import CallView
 lazy from discovery.api.schema.responses.instances import Instances
 lazy from discovery.base.reserved_keys import openings
+lazy from discovery.base.reserved_keys.overlay_blocks import OverlayHosts
 lazy from discovery.base.traffic import projects
 lazy from discovery.base.traffic.projects import EVERY
 lazy from discovery.cli.explain.obstacles import Fleet
@@ -77,9 +77,9 @@ def open_target(target: str, caller: str, as_json: bool, client: http.Client) ->
     environment, but never between two.
     """
     output.require_success(client.write("PUT", http.path("overlay", "openings", target, caller)))
-    agents = options.read_optional(client, http.path("agents"))
+    agents = decoding.read_optional(client, http.path("agents"), Agents)
     if agents is not None:
-        for warning in _about_unknown_names(agents["agents"], (target, caller)):
+        for warning in _about_unknown_names(agents.agents, (target, caller)):
             output.warn(warning)
     output.show({"target": target, "caller": caller}, f"opened {target} to {caller}", as_json)
 
@@ -94,10 +94,11 @@ def close_target(target: str, caller: str, as_json: bool, client: http.Client) -
     response = client.write("DELETE", http.path("overlay", "openings", target, caller))
     if response.status != HTTPStatus.NOT_FOUND:
         output.require_success(response)
-    remaining = (options.read_optional(client, http.path("overlay")) or {}).get("openings", ())
+    overlay = decoding.read_optional(client, http.path("overlay"), OverlayHosts)
+    remaining = overlay.openings if overlay else ()
     for each in remaining:
-        if each["target"] in ("*", target.rpartition(".")[2], target) and each["caller"] in ("*", caller):
-            command = shlex.join(["discovery", "overlay", "close", each["target"], "--to", each["caller"]])
+        if each.target in ("*", target.rpartition(".")[2], target) and each.caller in ("*", caller):
+            command = shlex.join(["discovery", "overlay", "close", each.target, "--to", each.caller])
             output.warn(f"a wider opening still applies; to remove it, run `{command}`")
     if not response.ok:
         output.require_success(response, "`discovery overlay list` shows the openings")
@@ -106,7 +107,7 @@ def close_target(target: str, caller: str, as_json: bool, client: http.Client) -
 
 
 def _needing(
-    client: http.Client, rows: Sequence[CallView], closed: tuple[str, str], remaining: Sequence[Mapping[str, str]]
+    client: http.Client, rows: Sequence[CallView], closed: tuple[str, str], remaining: Sequence[projects.Opening]
 ) -> list[CallView]:
     """Return the calls that only the closed opening allowed: no label, open port, network or other opening does."""
     rows = [row for row in rows if closed[1] in (projects.EVERY, row.caller.project)]
@@ -123,7 +124,6 @@ def _needing(
     for each in page.instances:
         if container := projects.from_meta(each.meta):
             containers.setdefault(Service(each.namespace, each.service), {})[each.host or ""] = container
-    after = [projects.Opening(each["target"], each["caller"]) for each in remaining]
 
     def is_needing(row: CallView) -> bool:
         caller = row.caller
@@ -136,15 +136,15 @@ def _needing(
             iter(containers.get(Service(caller.namespace, caller.service), servers).values())
         ).group.networks
         group = projects.CallerGroup(caller.project, networks) if caller.project else None
-        is_refused = projects.decide(group, server, row.port, after) not in projects.ALLOWING
+        is_refused = projects.decide(group, server, row.port, remaining) not in projects.ALLOWING
         return is_refused and server.opens_every_port(group, [projects.Opening(*closed)]) is not None
 
     return list(filter(is_needing, rows))
 
 
-def _about_unknown_names(agents: Sequence[Mapping[str, Any]], names: Sequence[str]) -> Iterator[str]:
+def _about_unknown_names(agents: Sequence[AgentView], names: Sequence[str]) -> Iterator[str]:
     """Yield a warning for each name that no private container has, whether it runs or not."""
-    services = [service for _, service in Fleet(msgspec.convert(agents, list[AgentView])).project_services()]
+    services = [service for _, service in Fleet(agents).project_services()]
     known = {service.namespace for service in services}
     known |= {f"{service.name}.{service.namespace}" for service in services}
     for name in dict.fromkeys(names):

@@ -10,6 +10,7 @@ from discovery.base.model import ON_FAILURE
 from discovery.base.syntax import inputs
 from discovery.cli.common import options
 from discovery.cli.common.command import as_usage_error
+lazy from discovery.api.schema.responses.instances import CheckView
 
 _TYPES: Final = ("http", "https", "tcp", "grpc")
 _HTTP: Final = ("http", "https")
@@ -128,8 +129,9 @@ def _parse_header(text: str) -> tuple[str, str]:
     return match[1], match[2].strip()
 
 
-def describe(check: Mapping[str, Any]) -> str:
+def describe(check: CheckView) -> str:
     """Format a check from an API response, such as ``http 10.0.0.7:8080/healthz every 10 s``."""
-    endpoint = inputs.join_host_port(check.get("target") or check.get("address", ""), check.get("port", 0))
-    path = check.get("path") or (f"/{check['service']}" if check.get("service") else "")
-    return f"{check['type']} {endpoint}{path} every {check['interval']:g} s"
+    endpoint = inputs.join_host_port(check.target or check.address or "", check.port or 0)
+    path = check.path or (f"/{check.service}" if check.service else "")
+    period = "" if check.interval is None else f" every {check.interval:g} s"
+    return f"{check.type} {endpoint}{path}{period}"

@@ -2,28 +2,31 @@
 
 import contextlib
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from datetime import datetime
 from http import HTTPStatus
 from typing import Any, Final
 
 import click
-import msgspec
 
-from discovery.api.schema.responses.instances import InstanceView
-from discovery.api.schema.responses.syncs import Syncs
+from discovery.api.schema.responses.instances import Instances, InstanceView
+from discovery.api.schema.responses.services import Namespaces, Services, ServiceView
 from discovery.base import limits
 from discovery.base.model import CONTAINER_NAME, STATUSES
 from discovery.base.naming import sites
 from discovery.base.syntax import inputs
 from discovery.base.text import printable
 from discovery.base.traffic.reach import CLUSTER_ADDRESS
-from discovery.cli.common import aliases, options, output, targets
+from discovery.cli.common import aliases, decoding, options, output, targets
 from discovery.cli.common.command import Command, is_given
 from discovery.cli.explain import syncs
 from discovery.cli.services import listing
 from discovery.client import http
 from discovery.client.service_names import Service, is_qualified
+lazy from discovery.api.schema.responses.cluster import Cluster
+lazy from discovery.api.schema.responses.events import Events, EventView
+lazy from discovery.api.schema.responses.resolve import Resolved
+lazy from discovery.api.schema.responses.syncs import Syncs
 
 
 def _parse_site(ctx: click.Context, param: click.Parameter, value: str | None) -> str:
@@ -52,8 +55,8 @@ def _at_site(client: http.Client, namespace: str, site: str) -> str:
         return namespace
     if named:
         raise click.UsageError(f"the namespace {namespace!r} is that of the site {named!r}, but --site is {site!r}")
-    cluster = options.read(client, http.path("cluster"))
-    return name if site == cluster["datacenter"].lower() else sites.mirror_namespace(name, site)
+    cluster = decoding.read(client, http.path("cluster"), Cluster)
+    return name if site == cluster.datacenter.lower() else sites.mirror_namespace(name, site)
 
 
 def _warn_if_stale(response: http.Response, namespace: str) -> None:
@@ -66,12 +69,13 @@ def _warn_if_stale(response: http.Response, namespace: str) -> None:
 @options.client
 def namespaces(limit: int | None, after: str | None, as_json: bool, client: http.Client) -> None:
     """List the namespaces."""
-    body = options.read(client, http.path("namespaces"), limit=limit, after=after)
+    response = decoding.get(client, http.path("namespaces"), limit=limit, after=after)
     if as_json:
-        output.print_json(body)
+        output.print_json(decoding.document(response))
         return
-    click.echo(output.table(("NAMESPACE",), zip(body["namespaces"])))
-    output.note_next_page(body)
+    body = decoding.decode(response, Namespaces)
+    click.echo(output.table(("NAMESPACE",), zip(body.namespaces)))
+    output.note_next_page(body.next)
 
 
 @click.command(cls=Command)
@@ -89,20 +93,18 @@ def services(namespace: str, site: str, as_json: bool, client: http.Client, **qu
     namespace = _at_site(client, namespace, site)
     path = http.with_query(http.path("namespaces", namespace, "services"), query)
     response = output.require_success(client.get(path))
-    body = response.json()
     if as_json:
-        output.print_json(body)
+        output.print_json(decoding.document(response))
         return
-    entries = body["services"]
-    rows = [
-        (service["name"], service["instances"], service["ready"], service.get("braked") or None) for service in entries
-    ]
+    body = decoding.decode(response, Services)
+    entries = body.services
+    rows = [(service.name, service.instances, service.ready, service.braked or None) for service in entries]
     click.echo(output.table(("SERVICE", "INSTANCES", "READY", "HELD BACK"), rows))
     if not entries and not query["after"]:
         others = listing.environment_hint(client, namespace) or "`discovery namespaces` lists those for --namespace"
         output.hint(f"the namespace {namespace} has no services; {others}")
     _warn_if_stale(response, namespace)
-    output.note_next_page(body)
+    output.note_next_page(body.next)
 
 
 @click.command(
@@ -197,87 +199,90 @@ def instances(
     if address is not None:
         filters.append(listing.at_address(address))
 
-    body = _matching(client, target, {**query, **narrowing}, filters)
+    body, document = _matching(client, target, {**query, **narrowing}, filters)
     if address is not None:
-        listing.refuse_ambiguous(address, msgspec.convert(body["instances"], list[InstanceView]))
+        listing.refuse_ambiguous(address, body.instances)
     if as_json:
-        output.print_json(body)
+        output.print_json(document)
         return
-    reasons = listing.reasons(client, msgspec.convert(body["instances"], list[InstanceView]))
-    for each in body["instances"]:
-        each["reason"] = reasons.get(output.instance_name(each))
-    click.echo(_instance_table(_with_origins(client, body["instances"])))
-    if target and not body["instances"]:
+    reasons = listing.reasons(client, body.instances)
+    click.echo(_instance_table(body.instances, reasons, _stale_syncs(client, body.instances)))
+    if target and not body.instances:
         listing.hint_if_unknown(client, target)
-    elif is_given("namespace") and not body["instances"]:
+    elif is_given("namespace") and not body.instances:
         others = listing.environment_hint(client, namespace) or "`discovery namespaces` lists the others"
         output.hint(f"no instance in the namespace {namespace} matches; {others}")
-    output.note_next_page(body)
+    output.note_next_page(body.next)
 
 
 def _matching(
     client: http.Client, service: Service | None, query: Mapping[str, Any], filters: Sequence[listing.Filter]
-) -> Any:
+) -> decoding.Decoded[Instances]:
     """Return a page of the instances that pass the filters, which may take many pages of the API to fill."""
     path = service.path("instances") if service else http.path("instances")
-    body = options.read(client, path, **query)
-    found = []
+    found: list[tuple[InstanceView, decoding.Document]] = []
     limit = query["limit"] or limits.LIST_LIMIT_DEFAULT
     while True:
-        found += [
-            each for each in body["instances"] if all(passes(msgspec.convert(each, InstanceView)) for passes in filters)
-        ]
-        if not filters or len(found) >= limit or "next" not in body:
+        response = decoding.get(client, path, **query)
+        page, document = decoding.decode_both(response, Instances)
+        listed = zip(page.instances, decoding.entries(document, "instances"), strict=True)
+        found += [(view, entry) for view, entry in listed if all(passes(view) for passes in filters)]
+        if not filters or len(found) >= limit or not page.next:
             break
-        query = {**query, "after": body["next"], "limit": limits.LIST_LIMIT_MAX}
-        body = options.read(client, path, **query)
+        query = {**query, "after": page.next, "limit": limits.LIST_LIMIT_MAX}
+    page.instances = [view for view, _ in found[:limit]]
+    document["instances"] = [entry for _, entry in found[:limit]]
     if len(found) > limit:
-        body["next"] = found[limit - 1]["id"] if service else output.instance_name(found[limit - 1])
-    return body | {"instances": found[:limit]}
+        last = page.instances[-1]
+        page.next = document["next"] = last.id if service else output.instance_name(last)
+    return decoding.Decoded(page, document)
 
 
-def _instance_table(entries: Sequence[Mapping[str, Any]]) -> str:
+def _instance_table(entries: Sequence[InstanceView], reasons: Mapping[str, str], stale: Collection[str]) -> str:
     """Format instances. A column after LEFT appears only if an instance has a value for it."""
-    entries = [{**instance, **_optional_cells(instance)} for instance in entries]
-    extra = ["host", "locality"] if any(instance.get("locality") for instance in entries) else []
+    cells = [_optional_cells(instance, reasons, stale) for instance in entries]
+    extra = ["host", "locality"] if any(instance.locality for instance in entries) else []
     for name in ("origin", "host", "tags", "container", "cluster_address", "service_address", "reason"):
-        if name not in extra and any(instance.get(name) for instance in entries):
+        if name not in extra and any(each[name] for each in cells):
             extra.append(name)
     headings = ["INSTANCE", "ADDRESSES", "PORTS", "STATUS", "LEASE", "LEFT"]
     headings += [name.upper().replace("_", "-") for name in extra]  # one word each, for scripts that split lines
-    return output.table(headings, [(*_row(instance), *map(instance.get, extra)) for instance in entries])
+    rows = [(*_row(instance), *map(each.get, extra)) for instance, each in zip(entries, cells, strict=True)]
+    return output.table(headings, rows)
 
 
-def _optional_cells(instance: Mapping[str, Any]) -> dict[str, str | None]:
-    meta = instance.get("meta", {})
+def _optional_cells(
+    instance: InstanceView, reasons: Mapping[str, str], stale: Collection[str]
+) -> dict[str, str | None]:
+    origin = instance.mirror.sync if instance.mirror else None
     return {
-        "host": listing.host_of(msgspec.convert(instance, InstanceView)) or None,
-        "tags": ",".join(instance["tags"]),
-        "container": meta.get(CONTAINER_NAME),
-        "cluster_address": meta.get(CLUSTER_ADDRESS),
+        "origin": f"{origin} (stale)" if origin in stale else origin,
+        "host": listing.host_of(instance) or None,
+        "locality": instance.locality or None,
+        "tags": ",".join(instance.tags),
+        "container": instance.meta.get(CONTAINER_NAME),
+        "cluster_address": instance.meta.get(CLUSTER_ADDRESS),
+        "service_address": instance.service_address or None,
+        "reason": reasons.get(output.instance_name(instance)),
     }
 
 
-def _with_origins(client: http.Client, entries: Sequence[dict[str, Any]]) -> Sequence[dict[str, Any]]:
-    """Add ``origin`` to the mirrored instances. If the client may not list the syncs, none is marked as stale."""
-    if mirrored := [instance for instance in entries if "mirror" in instance]:
-        response = client.get(syncs.PATH)
-        stale = syncs.stale(msgspec.convert(response.json(), Syncs) if response.ok else None)
-        for instance in mirrored:
-            sync = instance["mirror"]["sync"]
-            instance["origin"] = f"{sync} (stale)" if sync in stale else sync
-    return entries
+def _stale_syncs(client: http.Client, entries: Sequence[InstanceView]) -> Collection[str]:
+    """Return the stale syncs, if an instance is mirrored. If the client may not list the syncs, none is stale."""
+    if not any(instance.mirror for instance in entries):
+        return ()
+    return syncs.stale(decoding.decode_optional(client.get(syncs.PATH), Syncs))
 
 
-def _row(instance: Mapping[str, Any]) -> tuple[object, ...]:
-    lease = instance.get("lease") or {}
-    remaining_s = lease.get("remaining")
+def _row(instance: InstanceView) -> tuple[object, ...]:
+    lease = instance.lease
+    remaining_s = lease.remaining if lease else None
     return (
         output.instance_name(instance),
         output.addresses(instance),
-        output.ports(instance["ports"]),
-        instance["status"],
-        lease.get("id"),
+        output.ports(instance.ports),
+        instance.status,
+        lease.id if lease else None,
         None if remaining_s is None else f"{remaining_s:.1f} s",
     )
 
@@ -318,33 +323,36 @@ def resolve(name: str, type: str, namespace: str, client_ip: str | None, as_json
     if _is_unknown(response) and (full_name := _complete_name(client, name, namespace)):
         name = full_name
         response = query(full_name)
-    body = output.require_success(response).json()
+    body = decoding.decode(output.require_success(response), Resolved)
     if as_json:
-        output.print_json(body)
+        output.print_json(decoding.document(response))
     else:
-        for answer in body["answers"]:  # as in a zone file (RFC 1035 section 5.1)
-            click.echo(printable(f"{answer['name']} {answer['ttl']} IN {answer['type']} {answer['data']}"))
-        if not body["answers"]:
-            output.note(f"{name} {type.upper()}: {body['rcode']}, no answer; `discovery explain {name}` shows why")
-    if body["rcode"] != "NOERROR" or not body["answers"]:
+        for answer in body.answers:  # as in a zone file (RFC 1035 section 5.1)
+            click.echo(printable(f"{answer.name} {answer.ttl} IN {answer.type} {answer.data}"))
+        if not body.answers:
+            output.note(f"{name} {type.upper()}: {body.rcode}, no answer; `discovery explain {name}` shows why")
+    if body.rcode != "NOERROR" or not body.answers:
         sys.exit(1)
 
 
 def _is_unknown(response: http.Response) -> bool:
     """Return whether a name is not in DNS. A token that is limited to some services is refused for a short name."""
     if response.ok:
-        return response.json()["rcode"] in ("NXDOMAIN", "REFUSED")
+        return decoding.decode(response, Resolved).rcode in ("NXDOMAIN", "REFUSED")
     return response.status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
 
 
 def _dns_name_of(client: http.Client, text: str, namespace: str) -> str:
     """Return the DNS name of ``NAMESPACE/SERVICE`` or ``NAMESPACE/SERVICE/ID``."""
     service, instance_id = targets.instance_or_service(text, None, namespace)
-    path = service.path("instances", instance_id) if instance_id else service.path()
-    if not (names := options.read(client, path)["dns"]):
+    if instance_id:
+        names = decoding.read(client, service.path("instances", instance_id), InstanceView).dns
+    else:
+        names = decoding.read(client, service.path(), ServiceView).dns
+    if not names:
         name = f"{service.name}.{sites.split(service.namespace)[0]}.svc.{sites.CLUSTERSET_ZONE}"
         output.fail(f"the mirror namespace {service.namespace} has no DNS names", hint=f"{name} covers all sites")
-    return str(names[1 if instance_id else 0])
+    return names[1 if instance_id else 0]
 
 
 def _complete_name(client: http.Client, name: str, namespace: str) -> str | None:
@@ -355,8 +363,8 @@ def _complete_name(client: http.Client, name: str, namespace: str) -> str | None
     for parts in (labels, [*labels, namespace]):
         if len(parts) >= 2:
             response = client.get(Service(parts[-1], parts[-2]).path())
-            if response.ok and response.json()["dns"]:
-                return ".".join([*parts[:-2], response.json()["dns"][0]])
+            if response.ok and (names := decoding.decode(response, ServiceView).dns):
+                return ".".join([*parts[:-2], names[0]])
     return None
 
 
@@ -411,33 +419,38 @@ def events(
         (namespace, service), instance_id = targets.instance_or_service(service, None, namespace)
     revision, start = since
     query = {"namespace": namespace, "service": service, "since": revision, "marks": "true"}
-    body = options.read(client, http.path("events"), **query)
+    body, document = decoding.decode_both(decoding.get(client, http.path("events"), **query), Events)
     # A service of that name may be gone, or in another namespace. Its events show that.
-    if target and not body["events"] and _is_verb(client, target, namespace):
+    if target and not body.events and _is_verb(client, target, namespace):
         query["service"] = None
-        body = options.read(client, http.path("events"), **query)
+        body, document = decoding.decode_both(decoding.get(client, http.path("events"), **query), Events)
+    listed = zip(body.events, decoding.entries(document, "events"), strict=True)
     selected = [
-        event
-        for event in body["events"]
-        if instance_id in (None, event["id"])
-        and (start is None or datetime.fromisoformat(event["time"]).timestamp() >= start)
+        (event, entry) for event, entry in listed if instance_id in (None, event.id) and _is_since(event, start)
     ]
     if as_json:
         # Scripts expect only registrations, updates and removals in `events`.
-        body["events"] = [event for event in selected if "suspect" not in event]
-        body["marks"] = [event for event in selected if "suspect" in event]
-        output.print_json(body)
+        document["events"] = [entry for event, entry in selected if not event.suspect]
+        document["marks"] = [entry for event, entry in selected if event.suspect]
+        output.print_json(document)
         return
     rows = [
         (
-            event["revision"],
-            output.timestamp(event["time"]),
-            event["kind"],
+            event.revision,
+            output.timestamp(event.time),
+            event.kind,
             output.instance_name(event),
-            output.timestamp(event["last_heartbeat"]),
-            event["actor"],
-            event["detail"],
+            output.timestamp(event.last_heartbeat),
+            event.actor,
+            event.detail,
         )
-        for event in selected
+        for event, _ in selected
     ]
     click.echo(output.table(("REVISION", "TIME", "EVENT", "INSTANCE", "LAST HEARTBEAT", "ACTOR", "DETAIL"), rows))
+
+
+def _is_since(event: EventView, start_s: float | None) -> bool:
+    """Return whether an event is at or after a Unix time. One whose time is unknown is not."""
+    if start_s is None:
+        return True
+    return event.time is not None and datetime.fromisoformat(event.time).timestamp() >= start_s

@@ -12,15 +12,16 @@ from dataclasses import dataclass
 from http import HTTPStatus
 from typing import Any
 
+import msgspec
+
+from discovery.api.schema.responses.instances import InstanceView
 from discovery.base import limits
 from discovery.base.system.host import has_address
 from discovery.base.validation import address_rules
-from discovery.cli.common import output
+from discovery.cli.common import decoding, output
 from discovery.client.http import Body, Client, Response, Unreachable, with_query
 from discovery.client.protocol import CONNECT_TIMEOUT_S
 from discovery.client.service_names import Service
-
-Instance = Mapping[str, Any]
 
 
 @dataclass(frozen=True)
@@ -34,9 +35,9 @@ class IdChoice:
     """
 
     id: str
-    previous: Instance | None
+    previous: InstanceView | None
     revision: int | None = None
-    neighbor: Instance | None = None
+    neighbor: InstanceView | None = None
 
 
 def default_id(ports: Sequence[Mapping[str, Any]], host: str = "") -> str:
@@ -56,11 +57,12 @@ def choose_id(
 ) -> IdChoice:
     """Return ``instance_id`` if it is given; else ``HOST-PORT``, or ``ADDRESS-PORT`` if another address has that id."""
 
-    def fetch(id: str) -> tuple[Instance | None, int | None]:
+    def fetch(id: str) -> tuple[InstanceView | None, int | None]:
         query = {"consistency": "strong" if strong else None}
         response = client.get(with_query(service.path("instances", id), query))
         if response.status == HTTPStatus.OK:
-            return response.json(), response.json()["revision"]
+            instance = decoding.decode(response, InstanceView)
+            return instance, instance.revision
         return None, 0 if response.status == HTTPStatus.NOT_FOUND else None
 
     host_id = instance_id or default_id(ports)
@@ -68,12 +70,12 @@ def choose_id(
     if instance_id or not addresses:
         return IdChoice(host_id, holder)
     wanted = [address_rules.canonical_host(item if isinstance(item, str) else item["address"]) for item in addresses]
-    if holder is not None and not set(wanted).isdisjoint(holder["addresses"]):
+    if holder is not None and not set(wanted).isdisjoint(holder.addresses):
         return IdChoice(host_id, holder, revision)
     address_id = default_id(ports, re.sub(r"[.:]", "-", wanted[0]))
     if (own := fetch(address_id)[0]) is not None:
         return IdChoice(address_id, own)
-    if holder is None or _has_moved(holder["addresses"], wanted):
+    if holder is None or _has_moved(holder.addresses, wanted):
         return IdChoice(host_id, holder, revision)
     return IdChoice(address_id, None, neighbor=holder)
 
@@ -83,13 +85,13 @@ def _has_moved(old: Sequence[str], new: Sequence[str]) -> bool:
     return any(map(has_address, new)) and not any(map(has_address, old))
 
 
-def report_id(choice: IdChoice, registered: Instance) -> None:
+def report_id(choice: IdChoice, registered: InstanceView) -> None:
     """Say on stderr if the registration replaced a different endpoint, or did not get the default id."""
     if choice.neighbor is not None:
         output.note(
             f"note: {output.instance_name(choice.neighbor)} is at {_endpoint(choice.neighbor)} and was kept; "
             f"to replace it instead, deregister {output.instance_name(registered)} "
-            f"and pass --id {choice.neighbor['id']}"
+            f"and pass --id {choice.neighbor.id}"
         )
     elif choice.previous is not None and _endpoint(choice.previous) != _endpoint(registered):
         output.note(
@@ -98,8 +100,8 @@ def report_id(choice: IdChoice, registered: Instance) -> None:
         )
 
 
-def _endpoint(view: Instance) -> str:
-    return f"{output.addresses(view)} {output.ports(view['ports'])}".strip()
+def _endpoint(view: InstanceView) -> str:
+    return f"{output.addresses(view)} {output.ports(view.ports)}".strip()
 
 
 class RegisteringClient(Client):
@@ -115,8 +117,8 @@ class RegisteringClient(Client):
         response = super().send(method, path, body, headers, **options)
         if method != "PUT" or not isinstance(body, bytes):
             return response
-        with contextlib.suppress(ValueError, LookupError, TypeError):
-            self.address = response.json()["addresses"][0]
+        with contextlib.suppress(ValueError, LookupError):
+            self.address = msgspec.json.decode(response.body, type=InstanceView).addresses[0]
         return response
 
     def find_address(self, path: str) -> str:
@@ -124,9 +126,9 @@ class RegisteringClient(Client):
         agent = self.server_list.local
         if self.address or not self.server_list.has_failed(agent):
             return self.address
-        with contextlib.suppress(Unreachable, ValueError, LookupError, TypeError):
+        with contextlib.suppress(Unreachable, ValueError, LookupError):
             with Client([agent], self.token, CONNECT_TIMEOUT_S, self.token_file) as reader:
-                address = str(reader.get(path).json()["addresses"][0])
+                address = msgspec.json.decode(reader.get(path).body, type=InstanceView).addresses[0]
             if has_address(address):  # another host may have the same instance ID
                 return address
         return ""

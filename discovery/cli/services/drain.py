@@ -8,22 +8,27 @@ from typing import Any, Final, NamedTuple
 import click
 import msgspec
 
-from discovery.api.schema.responses.instances import InstanceView
+from discovery.api.schema.responses.holds import HoldEffect, Holds, InstanceHolds, ServiceEffect
+from discovery.api.schema.responses.instances import Instances, InstanceView
+from discovery.api.schema.responses.services import ServiceView
 from discovery.base.model import OWN_SERVICE, HoldKind
 from discovery.base.naming import sites
 from discovery.base.traffic import reach
 from discovery.base.traffic.holds import STATUS_OF
 from discovery.base.validation import number_rules
-from discovery.cli.common import callers, options, output, targets
+from discovery.cli.common import callers, decoding, options, output, targets
 from discovery.cli.common.command import Command, Group, is_given
 from discovery.cli.explain.holds import describe, end_command
 from discovery.cli.services import listing
 from discovery.client import http
 from discovery.client.service_names import Service
+lazy from discovery.api.schema.responses.agents import Agents
 
 _ABSENT: Final = "not registered"
 _IDS_CHARS_MAX: Final = 60
 _ENDED_BY: Final = {"draining": "discovery undrain", "maintenance": "discovery maintenance off"}
+
+type Instance = decoding.Decoded[InstanceView]
 
 
 class DrainTargets(NamedTuple):
@@ -199,7 +204,7 @@ def _change(
     selection = _parse_selection(**arguments)
     if kind == "drain" and selection.is_by_host:
         kind = "host_drain"
-    held = options.read(client, http.path("holds"), consistency="strong")
+    held = decoding.read(client, http.path("holds"), Holds, consistency="strong")
     is_whole_host = selection.is_by_host and selection.service is None and not selection.namespace
     is_host_maintenance = kind == "maintenance" and is_whole_host
     absent = _absent(held, kind) if resume and not is_host_maintenance else []
@@ -207,14 +212,15 @@ def _change(
     if kind != "weight" and not resume:
         effect_path = _effect_path(selection, is_host_maintenance)
         if dry_run:
-            effect = options.read(client, effect_path)["services"]
+            response = decoding.get(client, effect_path)
+            effect = decoding.decode(response, HoldEffect).services
             if is_host_maintenance and not effect:
                 _require_agent(client, selection.host or "")
-            _show_effect(effect, as_json, may_be_empty=is_host_maintenance)
+            _show_effect(effect, decoding.documents(response, "services"), as_json, may_be_empty=is_host_maintenance)
             callers.note_affected(client, map(_service_of, effect))
             return
-        if body := options.read_optional(client, effect_path):  # its failure must not prevent the hold
-            _warn_of_effect(body["services"])
+        if body := decoding.read_optional(client, effect_path, HoldEffect):  # its failure must not prevent the hold
+            _warn_of_effect(body.services)
         else:
             output.hint("the server did not tell which services are left without a ready instance")
     if is_host_maintenance:
@@ -224,13 +230,13 @@ def _change(
     results = []
     skipped = 0
     for instance in selected:
-        name = output.instance_name(instance)
-        if "mirror" in instance:
+        name = output.instance_name(instance.view)
+        if mirror := instance.view.mirror:
             skipped += 1
-            output.warn(output.row([f"{name} was skipped: the sync {instance['mirror']['sync']} mirrors it"]))
+            output.warn(output.row([f"{name} was skipped: the sync {mirror.sync} mirrors it"]))
             continue
         if new_weight is not None:
-            after = _set_weight(client, instance, new_weight, visible)
+            after = _set_weight(client, instance.view, new_weight, visible)
         else:
             after = _set_hold(client, instance, kind, resume, visible)
         if after is None:
@@ -238,16 +244,16 @@ def _change(
             continue
         results.append(after)
         if not as_json:
-            click.echo(_describe(instance, after, kind, is_ending=bool(resume)))
+            click.echo(_describe(instance.view, after.view, kind, is_ending=bool(resume)))
 
     if skipped and not results:
         output.fail("a mirrored instance cannot be changed here", hint="change it in the source of the sync")
     if not results:
         output.fail("no instance matches", hint="`discovery instances` lists them")
     if as_json:
-        output.print_json({"instances": [each for each in results if each["status"] != _ABSENT]})
+        output.print_json({"instances": [document for view, document in results if view.status != _ABSENT]})
     if kind != "weight" and not resume:
-        callers.note_affected(client, map(_service_of, results))
+        callers.note_affected(client, (_service_of(view) for view, _ in results))
 
 
 def _effect_path(selection: DrainTargets, is_host_maintenance: bool) -> str:
@@ -261,50 +267,77 @@ def _effect_path(selection: DrainTargets, is_host_maintenance: bool) -> str:
     return http.with_query(http.path("holds", "effect"), {"consistency": "strong", **query})
 
 
-def _warn_of_effect(effect: Sequence[Mapping[str, Any]]) -> None:
+def _warn_of_effect(effect: Sequence[ServiceEffect]) -> None:
     """Name the emptied services on stderr, because scripts read stdout."""
     for each in effect:
-        for tag in each.get("emptied_tags", ()):
+        for tag in each.emptied_tags:
             output.warn(output.row([f"no ready instance with the tag {tag} is left in {_service_of(each)}"]))
-        if not each["is_emptied"]:
+        if not each.is_emptied:
             continue
         message = f"no ready instance is left in {_service_of(each)}"
-        if each["suspect_after"]:
-            message += f", apart from {each['suspect_after']:,} suspect"
+        if each.suspect_after:
+            message += f", apart from {each.suspect_after:,} suspect"
         output.warn(message)
 
 
 def _require_agent(client: http.Client, host: str) -> None:
     """Fail unless a host can be in maintenance although it has no instance."""
     name = host.strip().lower()
-    listed = options.read_optional(client, http.path("agents")) or {"agents": []}
-    if all(agent["name"] != name for agent in listed["agents"]):
+    listed = decoding.read_optional(client, http.path("agents"), Agents)
+    if listed is None or all(agent.name != name for agent in listed.agents):
         output.fail(
             f"no agent or instance has the host {name}", hint="see `discovery members` and `discovery instances`"
         )
 
 
-def _show_effect(effect: Sequence[Mapping[str, Any]], as_json: bool, *, may_be_empty: bool) -> None:
+def _show_effect(
+    effect: Sequence[ServiceEffect], documents: Sequence[decoding.Document], as_json: bool, *, may_be_empty: bool
+) -> None:
     if not effect and not may_be_empty:
         output.fail("no instance matches", hint="`discovery instances` lists them")
     _warn_of_effect(effect)
     rows = []
     for each in effect:
-        ids = output.shortened(", ".join(each["selected"]), _IDS_CHARS_MAX)
-        rows.append((_service_of(each), ids, each["ready"], each["ready_after"]))
-    output.show({"services": effect}, output.table(("SERVICE", "INSTANCES", "READY NOW", "AFTERWARD"), rows), as_json)
+        ids = output.shortened(", ".join(each.selected), _IDS_CHARS_MAX)
+        rows.append((_service_of(each), ids, each.ready, each.ready_after))
+    output.show(
+        {"services": documents}, output.table(("SERVICE", "INSTANCES", "READY NOW", "AFTERWARD"), rows), as_json
+    )
 
 
-def _absent(held: Mapping[str, Any], kind: HoldKind) -> list[Mapping[str, Any]]:
+def _absent(held: Holds, kind: HoldKind) -> list[Instance]:
     """Return stand-ins for the instances that have this hold but are not registered."""
-    absent = (each for each in held["instances"] if kind in each["holds"] and not each["is_registered"])
-    return [{**each, "status": _ABSENT} for each in absent]
+    absent = (each for each in held.instances if kind in each.holds and not each.is_registered)
+    return [decoding.Decoded(_stand_in(each), {}) for each in absent]  # --json leaves them out
+
+
+def _stand_in(held: InstanceHolds) -> InstanceView:
+    return InstanceView(
+        namespace=held.namespace,
+        service=held.service,
+        id=held.id,
+        addresses=held.addresses,
+        ports=(),
+        hostname=None,
+        weight=held.weight or 0,
+        priority=0,
+        dns_ttl=None,
+        tags=(),
+        meta={},
+        status=_ABSENT,
+        lease=None,
+        created_revision=0,
+        revision=0,
+        dns=(),
+        host=held.host,
+        holds=held.holds,
+    )
 
 
 def _change_host(
     client: http.Client,
-    held: Mapping[str, Any],
-    selected: Sequence[Mapping[str, Any]],
+    held: Holds,
+    selected: Sequence[Instance],
     resume: str | None,
     visible: str | None,
     as_json: bool,
@@ -312,23 +345,23 @@ def _change_host(
 ) -> None:
     """Start or end the maintenance of a host, and print what that did to its instances."""
     host = (selection.host or "").strip().lower()
-    before = {output.instance_name(each): each for each in selected}
-    is_in_maintenance = any(each["name"] == host for each in held["hosts"])
+    before = {output.instance_name(view): view for view, _ in selected}
+    is_in_maintenance = any(each.name == host for each in held.hosts)
     if resume and not before and not is_in_maintenance:
         output.fail(f"host {host} is not in maintenance and has no instances", hint="see `discovery status`")
     path = http.with_query(http.path("hosts", host, "maintenance"), {"visible": visible, "status": resume})
     output.require_success(client.write("DELETE" if resume else "PUT", path))
 
-    instances = [each for each in _select(client, selection) if "mirror" not in each]
+    instances = [each for each in _select(client, selection) if not each.view.mirror]
     if as_json:
-        output.print_json({"instances": instances})
+        output.print_json({"instances": [document for _, document in instances]})
         return
-    for after in instances:
+    for after, _ in instances:
         old = before.get(output.instance_name(after), after)
         click.echo(_describe(old, after, "host_maintenance", is_ending=bool(resume)))
     if not resume:
         output.hint(f"later instances on {host} start in maintenance")
-        callers.note_affected(client, map(_service_of, instances))
+        callers.note_affected(client, (_service_of(view) for view, _ in instances))
     elif is_in_maintenance:
         output.hint(f"the maintenance of host {host} has ended")
     else:
@@ -336,62 +369,64 @@ def _change_host(
 
 
 def _set_hold(
-    client: http.Client, instance: Mapping[str, Any], kind: HoldKind, resume: str | None, visible: str | None
-) -> Mapping[str, Any] | None:
+    client: http.Client, instance: Instance, kind: HoldKind, resume: str | None, visible: str | None
+) -> Instance | None:
     """Start or end a hold, and return the instance; ``None`` if it has just been deregistered."""
-    may_have_hold = instance["status"] in _ENDED_BY or kind in instance.get("holds", ())
+    view = instance.view
+    holds = view.holds or ()
+    may_have_hold = view.status in _ENDED_BY or kind in holds
     if resume and not may_have_hold:
         return instance  # no request is sent, so the token need not cover its service
-    path = _service_of(instance).path("instances", instance["id"], "holds", kind)
+    path = _service_of(view).path("instances", view.id, "holds", kind)
     method = "DELETE" if resume else "PUT"
     response = client.write(method, http.with_query(path, {"visible": visible, "status": resume}))
     if response.status == HTTPStatus.NO_CONTENT:
-        remaining = [other for other in instance.get("holds", ()) if other != kind]
-        return {**instance, "status": _ABSENT, "holds": remaining}
-    return None if response.status == HTTPStatus.NOT_FOUND else output.require_success(response).json()
+        remaining = tuple(other for other in holds if other != kind)
+        return decoding.Decoded(msgspec.structs.replace(view, status=_ABSENT, holds=remaining), {})
+    return None if response.status == HTTPStatus.NOT_FOUND else _instance(response)
 
 
-def _set_weight(
-    client: http.Client, instance: Mapping[str, Any], new_weight: int, visible: str | None
-) -> Mapping[str, Any] | None:
-    path = http.with_query(_service_of(instance).path("instances", instance["id"], "weight"), {"visible": visible})
+def _instance(response: http.Response) -> Instance:
+    return decoding.decode_both(output.require_success(response), InstanceView)
+
+
+def _set_weight(client: http.Client, instance: InstanceView, new_weight: int, visible: str | None) -> Instance | None:
+    path = http.with_query(_service_of(instance).path("instances", instance.id, "weight"), {"visible": visible})
     response = client.write("PUT", path, {"weight": new_weight})
-    return None if response.status == HTTPStatus.NOT_FOUND else output.require_success(response).json()
+    return None if response.status == HTTPStatus.NOT_FOUND else _instance(response)
 
 
-def _describe(before: Mapping[str, Any], after: Mapping[str, Any], kind: HoldKind, *, is_ending: bool) -> str:
+def _describe(before: InstanceView, after: InstanceView, kind: HoldKind, *, is_ending: bool) -> str:
     """Describe the change of an instance, and what else keeps it out of service."""
     name = output.instance_name(after)
-    status = after["status"]
+    status = after.status
     if status == _ABSENT:
         change = f"{_ABSENT}; its hold has ended"
     elif kind == "weight":
-        change = f"weight {_transition(before['weight'], after['weight'])}"
+        change = f"weight {_transition(before.weight, after.weight)}"
     else:
-        change = _transition(before["status"], status)
+        change = _transition(before.status, status)
     is_as_requested = not is_ending and (kind == "weight" or status == STATUS_OF[kind])
     obstacle = "" if is_as_requested else _obstacle(after, kind)
     return output.row([f"{name}: {change}; {obstacle}" if obstacle else f"{name}: {change}"])
 
 
-def _obstacle(instance: Mapping[str, Any], kind: HoldKind) -> str:
+def _obstacle(instance: InstanceView, kind: HoldKind) -> str:
     """Say what keeps an instance out of service after a change of one hold, and how to end that."""
-    status = instance["status"]
-    remaining = [other for other in STATUS_OF if other in instance.get("holds", ())]
+    status = instance.status
+    remaining = [other for other in STATUS_OF if other in (instance.holds or ())]
     if remaining:
-        commands = " and ".join(
-            f"`{end_command(other, msgspec.convert(instance, InstanceView))}`" for other in remaining
-        )
+        commands = " and ".join(f"`{end_command(other, instance)}`" for other in remaining)
         return f"still held by {describe(remaining)}; end that with {commands}"
-    if instance.get("inactive"):
+    if instance.inactive:
         return "its service has another active host; see `discovery service promote --help`"
     if kind == "weight" or status not in _ENDED_BY:
         return ""
-    if instance.get("status_reported"):
+    if instance.status_reported:
         return "its own client has set this status"
     if status != STATUS_OF[kind] or kind in ("host_drain", "host_maintenance"):
         return f"end it with `{_ENDED_BY[status]} {output.instance_name(instance)}`"
-    if status == "maintenance" and not instance["lease"]:
+    if status == "maintenance" and not instance.lease:
         return "a Consul client has set this maintenance: end it with `consul maint -disable`"
     return "its own client has set this status"
 
@@ -400,8 +435,8 @@ def _transition(before: object, after: object) -> str:
     return f"{after}, unchanged" if before == after else f"{before} -> {after}"
 
 
-def _service_of(instance: Mapping[str, Any]) -> Service:
-    return Service(instance["namespace"], instance["service"])
+def _service_of(instance: InstanceView | ServiceEffect) -> Service:
+    return Service(instance.namespace, instance.service)
 
 
 def _parse_selection(
@@ -426,9 +461,7 @@ def _parse_selection(
     return DrainTargets(target, instance_id, target.namespace, address, host)
 
 
-def _select(
-    client: http.Client, selection: DrainTargets, absent: Sequence[Mapping[str, Any]] = ()
-) -> list[Mapping[str, Any]]:
+def _select(client: http.Client, selection: DrainTargets, absent: Sequence[Instance] = ()) -> list[Instance]:
     """Return the selected instances, from a linearizable read.
 
     An address selects the instances of another site only with its namespace, because sites may use the same addresses.
@@ -438,64 +471,65 @@ def _select(
     narrowing = {"host": host, "address": address, "service_address": address and "true"}
     if target is None:
         listed = [*_list(client, http.path("instances"), narrowing), *absent]
-        instances = [instance for instance in listed if _is_in_scope(instance, namespace.lower())]
+        instances = [instance for instance in listed if _is_in_scope(instance.view, namespace.lower())]
     else:
-        absent = [each for each in absent if _service_of(each) == target and instance_id in (None, each["id"])]
+        absent = [each for each in absent if _service_of(each.view) == target and instance_id in (None, each.view.id)]
         if instance_id is not None and absent:
             return absent
         if instance_id is not None:
             response = client.get(f"{target.path('instances', instance_id)}?consistency=strong")
             if response.status == HTTPStatus.NOT_FOUND:
                 output.fail(f"no instance {target}/{instance_id}", hint=f"see `discovery instances {target}`")
-            return [output.require_success(response).json()]
+            return [_instance(response)]
         instances = [*_list(client, target.path("instances"), narrowing), *absent]
     if host is not None:
         is_on_host = listing.on_host(client, host)
-        instances = [each for each in instances if is_on_host(_view(each))]
+        instances = [each for each in instances if is_on_host(each.view)]
     if address is not None:
         is_at_address = listing.at_address(address)
-        instances = [each for each in _with_former_addresses(client, instances) if is_at_address(_view(each))]
+        instances = [each for each in _with_former_addresses(client, instances) if is_at_address(each.view)]
     if place := address or host:  # --host accepts an address too
-        listing.refuse_ambiguous(place.strip(), list(map(_view, instances)))
+        listing.refuse_ambiguous(place.strip(), [each.view for each in instances])
     return instances
 
 
-def _view(instance: Mapping[str, Any]) -> InstanceView:
-    """Convert an instance, or a stand-in with its fewer fields."""
-    blank: dict[str, object] = {"ports": (), "tags": (), "dns": (), "meta": {}, "weight": 0, "priority": 0}
-    blank |= {"hostname": None, "dns_ttl": None, "lease": None, "created_revision": 0, "revision": 0}
-    return msgspec.convert(blank | {key: value for key, value in instance.items() if value is not None}, InstanceView)
-
-
-def _with_former_addresses(client: http.Client, instances: Sequence[Mapping[str, Any]]) -> Iterator[Mapping[str, Any]]:
+def _with_former_addresses(client: http.Client, instances: Sequence[Instance]) -> Iterator[Instance]:
     """Add the addresses of their services and hosts to the stand-ins, so that the same address ends a hold."""
-    read = functools.cache(lambda path: options.read_optional(client, path) or {})
+    read_agents = functools.cache(lambda: decoding.read_optional(client, http.path("agents"), Agents))
+    read_service = functools.cache(lambda path: decoding.read_optional(client, path, ServiceView))
     for instance in instances:
-        if instance["status"] != _ABSENT:
+        view = instance.view
+        if view.status != _ABSENT:
             yield instance
             continue
         meta = {}
-        for agent in read(http.path("agents")).get("agents", ()):
-            if agent["name"] != instance["host"]:
+        listed = read_agents()
+        for agent in listed.agents if listed else ():
+            if agent.name != view.host or agent.network is None:
                 continue
-            bridges = tuple((agent.get("network") or {}).get("bridges", ()))
-            was_container = any(reach.is_within(address, bridges) for address in instance["addresses"])
+            was_container = any(reach.is_within(address, agent.network.bridges) for address in view.addresses)
             if was_container:
-                meta[reach.HOST_ADDRESS] = agent["address"]
-        yield {**instance, "meta": meta, "service_address": read(_service_of(instance).path()).get("address")}
+                meta[reach.HOST_ADDRESS] = agent.address
+        service = read_service(_service_of(view).path())
+        address = service.address if service else None
+        yield instance._replace(view=msgspec.structs.replace(view, meta=meta, service_address=address or msgspec.UNSET))
 
 
-def _is_in_scope(instance: Mapping[str, Any], namespace: str) -> bool:
+def _is_in_scope(instance: InstanceView, namespace: str) -> bool:
     """Return whether ``--host`` or ``--address`` without a service may select an instance."""
     if _service_of(instance) == OWN_SERVICE:
         return False
     if namespace:
-        return bool(instance["namespace"] == namespace)
-    return not sites.is_mirror(instance["namespace"])
+        return instance.namespace == namespace
+    return not sites.is_mirror(instance.namespace)
 
 
-def _list(client: http.Client, path: str, narrowing: Mapping[str, object]) -> Iterator[Mapping[str, Any]]:
+def _list(client: http.Client, path: str, narrowing: Mapping[str, object]) -> Iterator[Instance]:
     """Yield the instances of a list, which the caller must still filter."""
     query = {**narrowing, "consistency": "strong"}
-    for page in options.pages(lambda after: options.read(client, path, **query, after=after)):
-        yield from page["instances"]
+    while True:
+        page, document = decoding.decode_both(decoding.get(client, path, **query), Instances)
+        yield from map(decoding.Decoded, page.instances, decoding.entries(document, "instances"), strict=True)
+        if not page.next:
+            return
+        query["after"] = page.next

@@ -9,8 +9,10 @@ from typing import Any, Final
 
 import click
 
+from discovery.api.schema.responses.instances import InstanceView
+from discovery.api.schema.responses.leases import Heartbeat, LeaseView
 from discovery.base.model import STATUSES
-from discovery.cli.common import options, output, targets
+from discovery.cli.common import decoding, options, output, targets
 from discovery.cli.common.command import CONNECTION_SECTION, Command
 from discovery.cli.services import agent_checks, defaults
 from discovery.client import http
@@ -153,27 +155,32 @@ def register(
         response = client.write("PUT", http.with_query(target.path("instances", choice.id), query | guard), content)
         if not guard or response.status != HTTPStatus.PRECONDITION_FAILED:
             break
-    instance = output.require_success(response).json()
-    output.show(instance, describe(instance), as_json)
+    instance = decoding.decode(output.require_success(response), InstanceView)
+    output.show(decoding.document(response), describe(instance), as_json)
     defaults.report_id(choice, instance)
-    output.print_notes(instance)
+    output.print_notes(instance.notes)
 
 
-def describe(instance: Mapping[str, Any]) -> str:
+def _describe_lease(lease: LeaseView | None) -> str:
+    if lease is None:
+        return "none, permanent"
+    return lease.id if lease.ttl is None else f"{lease.id} ({lease.ttl:g} s)"
+
+
+def describe(instance: InstanceView) -> str:
     """Format an instance from an API response."""
-    lease = instance.get("lease") or {}
-    lease_text = f"{lease['id']} ({lease['ttl']:g} s)" if lease else "none, permanent"
+    location = {"host": instance.host, "locality": instance.locality}
     return output.fields(
         (
             ("instance", output.instance_name(instance)),
             ("addresses", output.addresses(instance)),
-            ("ports", output.ports(instance["ports"])),
-            ("status", instance["status"]),
-            *((name, instance[name]) for name in ("host", "locality") if instance.get(name)),
-            *(("check", agent_checks.describe(check)) for check in instance.get("checks") or ()),
-            ("lease", lease_text),
-            ("revision", instance["revision"]),
-            ("dns", " ".join(instance.get("dns", ()))),
+            ("ports", output.ports(instance.ports)),
+            ("status", instance.status),
+            *((name, value) for name, value in location.items() if value),
+            *(("check", agent_checks.describe(check)) for check in instance.checks or ()),
+            ("lease", _describe_lease(instance.lease)),
+            ("revision", instance.revision),
+            ("dns", " ".join(instance.dns)),
         )
     )
 
@@ -230,6 +237,7 @@ def heartbeat(
     """Renew the lease of an instance."""
     target, instance_id = targets.instance(service, instance_id, namespace)
     path = http.with_query(target.path("instances", instance_id, "heartbeat"), {"lease": lease})
-    body = options.write(client, "PUT", path)
-    text = "permanent, nothing to renew" if body["ttl"] is None else f"renewed for {body['ttl']:g} s"
-    output.show(body, text, as_json)
+    response = decoding.write(client, "PUT", path)
+    ttl_s = decoding.decode(response, Heartbeat).ttl
+    text = "permanent, nothing to renew" if ttl_s is None else f"renewed for {ttl_s:g} s"
+    output.show(decoding.document(response), text, as_json)

@@ -9,12 +9,14 @@ from http import HTTPStatus
 from typing import Any, Final
 
 import click
+import msgspec
 
+from discovery.api.schema.responses.keys import Deleted, Keys, KeyView, Revision
 from discovery.base import limits
 from discovery.base.reserved_keys import catalog_names, core_keys, kv_entry, own_keys
 from discovery.base.system import user_files
 from discovery.base.text import counted
-from discovery.cli.common import options, output
+from discovery.cli.common import decoding, options, output
 from discovery.cli.common.command import Group, as_usage_error
 from discovery.cli.common.targets import key_path
 from discovery.cli.services import kv_space, kv_transfer
@@ -61,11 +63,16 @@ def get(key: str, consul: bool, consistency: str | None, as_json: bool, client: 
     if not as_json:
         click.echo(kv_space.entry(response.body).value if consul else response.body, nl=False)
         return
-    names = ("revision", "create_revision", "version")
-    entry: dict[str, object] = {"key": key, "value_base64": base64.b64encode(response.body).decode()}
-    entry |= {name: int(response.headers[f"x-key-{name.replace('_', '-')}"]) for name in names}
-    entry["lease"] = response.headers.get("x-key-lease") or None
-    output.print_json(kv_space.as_consul(entry) | {"key": key} if consul else entry)
+    item = KeyView(
+        key=key,
+        value_base64=base64.b64encode(response.body).decode(),
+        revision=int(response.headers["x-key-revision"]),
+        create_revision=int(response.headers["x-key-create-revision"]),
+        version=int(response.headers["x-key-version"]),
+        lease=response.headers.get("x-key-lease") or None,
+    )
+    document = msgspec.to_builtins(item)
+    output.print_json(kv_space.as_consul(item, document) | {"key": key} if consul else document)
 
 
 def _other_space(key: str, consul: bool, prefix: bool, client: http.Client) -> str:
@@ -73,7 +80,7 @@ def _other_space(key: str, consul: bool, prefix: bool, client: http.Client) -> s
     path = key_path(kv_space.stored(key, not consul, prefix)) + ("?prefix=true&limit=1" if prefix else "")
     with contextlib.suppress(http.Unreachable):
         response = client.get(path)
-        if response.ok and (not prefix or response.json()["items"]):
+        if response.ok and (not prefix or decoding.decode(response, Keys).items):
             return "a native key matches; omit --consul" if consul else "a Consul key matches; add --consul"
     return ""
 
@@ -115,9 +122,9 @@ def put(
     else:
         query = {"lease": lease, "if_revision": if_revision}
         response = client.write("PUT", http.with_query(path, query), data)
-    body = output.require_success(response).json()
+    body, document = decoding.decode_both(output.require_success(response), Revision)
     kv_space.note_if_stored_form(key, consul)
-    output.show(body, f"revision {body['revision']}", as_json)
+    output.show(document, f"revision {body.revision}", as_json)
 
 
 def _put_consul(client: http.Client, path: str, value: bytes, if_revision: int | None) -> http.Response:
@@ -175,11 +182,11 @@ def delete(
     }
     response = client.write("DELETE", http.with_query(key_path(stored), {**scope, "if_revision": if_revision}))
     if response.status == _TOO_MANY_KEYS:
-        body = _delete_in_batches(stored, scope, client)
+        body, document = _delete_in_batches(stored, scope, client)
     else:
-        body = output.require_success(response).json()
-    output.show(body, f"deleted {body['deleted']}, revision {body['revision']}", as_json)
-    if not body["deleted"] and (hint := _other_space(key, consul, prefix, client)):
+        body, document = decoding.decode_both(output.require_success(response), Deleted)
+    output.show(document, f"deleted {body.deleted}, revision {body.revision}", as_json)
+    if not body.deleted and (hint := _other_space(key, consul, prefix, client)):
         output.hint(hint)
     if prefix and _lists_more_than_it_deletes(stored):
         output.hint("discovery's own keys stay, unless the prefix names their kind (docs/reference/api.md#own-keys)")
@@ -209,9 +216,9 @@ def _lists_more_than_it_deletes(prefix: str) -> bool:
 def _confirm(prefix: str, stored: str, client: http.Client) -> None:
     """Count the keys with a prefix, and exit with 1 unless the user agrees to delete them."""
     query = {"prefix": "true", "limit": limits.LIST_LIMIT_MAX, "consistency": "strong", "value_bytes": 0}
-    pages = options.pages(lambda after: options.read(client, key_path(stored), after=after, **query))
+    pages = decoding.pages(lambda after: decoding.read(client, key_path(stored), Keys, after=after, **query))
     spared = own_keys.spared_by(stored)
-    keys = [item["key"] for page in pages for item in page["items"] if own_keys.find(item["key"]) not in spared]
+    keys = [item.key for page in pages for item in page.items if own_keys.find(item.key) not in spared]
     if keys:
         of_consul = sum(key.startswith(catalog_names.KV) for key in keys)
         amount = counted(len(keys), "key") + (f" ({of_consul} of Consul)" if of_consul else "")
@@ -222,15 +229,16 @@ def _confirm(prefix: str, stored: str, client: http.Client) -> None:
         click.confirm(question, abort=True, err=True)
 
 
-def _delete_in_batches(prefix: str, scope: Mapping[str, object], client: http.Client) -> dict[str, Any]:
+def _delete_in_batches(prefix: str, scope: Mapping[str, object], client: http.Client) -> decoding.Decoded[Deleted]:
     """Delete a prefix that has too many keys for one transaction."""
     path = http.with_query(key_path(prefix), {**scope, "limit": limits.DELETIONS_PER_COMMAND_MAX})
     deleted = 0
     while True:
-        body: dict[str, Any] = options.write(client, "DELETE", path)
-        deleted += body["deleted"]
-        if not body.pop("more"):
-            return body | {"deleted": deleted}
+        body, document = decoding.decode_both(decoding.write(client, "DELETE", path), Deleted)
+        deleted += body.deleted
+        if not body.more:
+            document.pop("more", None)
+            return decoding.Decoded(Deleted(deleted, body.revision), document | {"deleted": deleted})
 
 
 @kv.command("list")
@@ -243,21 +251,22 @@ def list_(prefix: str, consul: bool, after: str | None, as_json: bool, client: h
     """List all keys, or those that start with PREFIX."""
     after = after and kv_space.stored(after, consul)
     path = key_path(kv_space.stored(prefix, consul, prefix=True))
-    body = options.read(client, path, prefix="true", after=after, **query)
+    body, document = decoding.decode_both(decoding.get(client, path, prefix="true", after=after, **query), Keys)
     if consul:
-        body["items"] = list(map(kv_space.as_consul, body["items"]))
-        body |= {"next": catalog_names.kv_name(body["next"])} if "next" in body else {}
+        document["items"] = list(map(kv_space.as_consul, body.items, decoding.entries(document, "items"), strict=True))
+        if body.next:
+            document["next"] = catalog_names.kv_name(body.next)
+        body = msgspec.convert(document, Keys)
     if as_json:
-        output.print_json(body)
+        output.print_json(document)
         return
     rows = [
-        (item["key"], _format_value(item["value_base64"]), item["revision"], item["version"], item["lease"])
-        for item in body["items"]
+        (item.key, _format_value(item.value_base64), item.revision, item.version, item.lease) for item in body.items
     ]
     click.echo(output.table(("KEY", "VALUE", "REVISION", "VERSION", "LEASE"), rows))
     if not rows and not after and (hint := _other_space(prefix, consul, True, client)):
         output.hint(hint)
-    output.note_next_page(body)
+    output.note_next_page(body.next)
 
 
 def _format_value(value_base64: str) -> str:

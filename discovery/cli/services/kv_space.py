@@ -1,14 +1,14 @@
 """The two key spaces of the ``kv`` commands. A Consul key is read and written as the native key that stores it."""
 
 import base64
-from collections.abc import Mapping
-from typing import Any
 
 import click
 
 from discovery.base.model import KeyRecord
 from discovery.base.reserved_keys import catalog_names, kv_entry
-from discovery.cli.common import output
+from discovery.cli.common import decoding, output
+lazy from discovery.api.schema.responses.keys import KeyView
+lazy from discovery.api.schema.responses.watch import WatchLine
 
 option = click.option("--consul", is_flag=True, help="Use the keys of the Consul API (/v1/kv) instead of native keys")
 
@@ -27,15 +27,15 @@ def entry(value: bytes) -> kv_entry.KVEntry:
     return kv_entry.read(KeyRecord(value, 0, 0, 0, 0))
 
 
-def as_consul(item: Mapping[str, Any]) -> dict[str, Any]:
-    """Return an item of a list or a watch with the name, value and flags that Consul clients see."""
-    view = dict(item)
-    if "key" in item:
-        view["key"] = catalog_names.kv_name(item["key"])
-    if "value_base64" in item:
-        decoded = entry(base64.b64decode(item["value_base64"]))
-        view |= {"value_base64": base64.b64encode(decoded.value).decode(), "flags": decoded.flags}
-    return view
+def as_consul(item: KeyView | WatchLine, document: decoding.Document) -> decoding.Document:
+    """Return the JSON of an item of a list or a watch with the name, value and flags that Consul clients see."""
+    shown = dict(document)
+    if item.key:
+        shown["key"] = catalog_names.kv_name(item.key)
+    if isinstance(item.value_base64, str):
+        decoded = entry(base64.b64decode(item.value_base64))
+        shown |= {"value_base64": base64.b64encode(decoded.value).decode(), "flags": decoded.flags}
+    return shown
 
 
 def note_if_stored_form(key: str, consul: bool) -> None:

@@ -9,12 +9,14 @@ from http.client import HTTPResponse, IncompleteRead
 from typing import Final
 
 import click
+import msgspec
 
+from discovery.api.schema.responses.keys import Transacted
 from discovery.base import limits
 from discovery.base.reserved_keys import catalog_names, own_keys
 from discovery.base.system import user_files
 from discovery.base.text import counted, printable
-from discovery.cli.common import options, output, targets
+from discovery.cli.common import decoding, options, output, targets
 from discovery.cli.common.command import Command
 from discovery.cli.common.progress import Progress
 from discovery.cli.services import kv_file, kv_space
@@ -22,6 +24,7 @@ from discovery.cli.services.kv_file import Entry
 from discovery.client import http
 from discovery.client.problem import format_problem, format_reason
 from discovery.client.protocol import OUTCOME_UNKNOWN
+lazy from discovery.api.schema.responses.watch import WatchLine
 
 _LINE_BYTES_MAX: Final = 2 * limits.CONSUL_STORED_VALUE_BYTES_MAX
 _STALE_HINT: Final = "without a quorum, pass --stale to export the server's own copy"
@@ -104,7 +107,10 @@ def _read_keys(prefix: str, stale: bool, client: http.Client) -> Keys:
             client = http.Client([response.server], client.token, client.timeout_s)
         path = http.with_query(http.API + "watch", {"key_prefix": prefix})
         hint = "nothing was printed; run the command again"
-        with output.failing_on(http.Unreachable, prefix="the export was interrupted: ", hint=hint), client:
+        with (
+            output.failing_on(http.Unreachable, msgspec.DecodeError, prefix="the export was interrupted: ", hint=hint),
+            client,
+        ):
             output.require_success(client.send("GET", path, read_body=read_body))
     return keys
 
@@ -114,13 +120,13 @@ def read_until_synced(lines: Iterable[bytes], keys: Keys, progress: Progress) ->
     for line in lines:
         if not line.endswith(b"\n"):
             break
-        change = json.loads(line)
-        if change["kind"] == "synced":
+        change = msgspec.json.decode(line, type=WatchLine)
+        if change.kind == "synced":
             return
-        if change["kind"] == "put":
-            keys[change["key"]] = base64.b64decode(change["value_base64"]), bool(change["lease"])
-        elif change["kind"] == "delete":
-            keys.pop(change["key"], None)
+        if change.kind == "put" and change.key:
+            keys[change.key] = base64.b64decode(change.value_base64 or ""), bool(change.lease)
+        elif change.kind == "delete" and change.key:
+            keys.pop(change.key, None)
         progress.done = len(keys)
     raise IncompleteRead(b"")
 
@@ -193,10 +199,13 @@ def _changed_keys(client: http.Client, batch: Sequence[Entry], consul: bool) -> 
         output.fail(format_reason(response), hint="nothing was written")
 
     changed = []
-    for entry, result in zip(batch, response.json()["results"], strict=True):
-        for item in result["get"]["items"]:
-            shown = kv_space.as_consul(item) if consul else item
-            if (base64.b64decode(shown["value_base64"]), shown.get("flags", 0)) != (entry.value, entry.flags):
+    for entry, result in zip(batch, decoding.decode(response, Transacted).results, strict=True):
+        for item in result.get.items if result.get else ():
+            value, flags = base64.b64decode(item.value_base64), 0
+            if consul:
+                stored = kv_space.entry(value)
+                value, flags = stored.value, stored.flags
+            if (value, flags) != (entry.value, entry.flags):
                 changed.append(entry.key)
     return changed
 

@@ -1,18 +1,17 @@
 """``discovery project``: list the Compose projects, let one span hosts, and end that."""
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any, Final
 
 import click
-import msgspec
 
-from discovery.api.schema.responses.projects import ServiceHosts
+from discovery.api.schema.responses.projects import ProjectList, ProjectView
 from discovery.base.model import REPLICATED, is_name
 from discovery.base.naming import environments
 from discovery.base.syntax import inputs
 from discovery.base.text import brief
-from discovery.cli.common import options, output
+from discovery.cli.common import decoding, options, output
 from discovery.cli.common.command import Group
 from discovery.cli.explain import copies
 from discovery.client import http
@@ -55,18 +54,15 @@ def show(as_json: bool, client: http.Client) -> None:
 
     A copy is active, or it gets no calls: it is inactive, a standby, or apart from the project of that name.
     """
-    body = options.read(client, PATH)
+    body, document = decoding.decode_both(decoding.get(client, PATH), ProjectList)
     rows = []
-    for each in body["projects"]:
-        owner = "shared" if each["is_shared"] else each["host"]
-        services = [service for service in body["services"] if service["namespace"] == each["name"]]
-        cells = [
-            (each.name, copies.mode(each), copies.describe(each))
-            for each in msgspec.convert(services, list[ServiceHosts])
-        ]
-        rows += [(each["name"], owner, *cell) for cell in cells or [("", None, "")]]
+    for each in body.projects:
+        owner = "shared" if each.is_shared else each.host
+        services = [service for service in body.services if service.namespace == each.name]
+        cells = [(service.name, copies.mode(service), copies.describe(service)) for service in services]
+        rows += [(each.name, owner, *cell) for cell in cells or [("", None, "")]]
     table = output.table(("PROJECT", "BELONGS TO", "SERVICE", "ACTIVE HOST", "COPIES"), rows)
-    output.show(body, table if rows else "there are no Compose projects", as_json)
+    output.show(document, table if rows else "there are no Compose projects", as_json)
 
 
 @project.command()
@@ -93,22 +89,22 @@ def share(
     In a shared project, the first host that runs a service gets all its calls, unless it is replicated.
     """
     body = _choices(name, active, replicated)
-    listing = options.read(client, PATH, consistency="strong")
+    listing = decoding.read(client, PATH, ProjectList, consistency="strong")
     found = _find(listing, name)
-    if found is not None and found["hosts"] and not found["is_shared"]:
+    if found is not None and found.hosts and not found.is_shared:
         output.require_success(client.write("PUT", http.path("projects", name), body | {"dry_run": True}))
-        lines = [f"The containers on these hosts will be one project, and reach each other: {brief(found['hosts'])}"]
+        lines = [f"The containers on these hosts will be one project, and reach each other: {brief(found.hosts)}"]
         _confirm([*lines, *_services(listing, name)], f"share {name}", yes)
     output.require_success(client.write("PUT", http.path("projects", name), body))
 
-    listing = options.read(client, PATH, consistency="strong")
-    services = [each for each in listing["services"] if each["namespace"] == name]
+    listing = decoding.read(client, PATH, ProjectList, consistency="strong")
+    services = [each for each in listing.services if each.namespace == name]
     # The hosts report their roles later.
-    modes = [f"  {each['name']}: {copies.mode(msgspec.convert(each, ServiceHosts))}" for each in services]
+    modes = [f"  {each.name}: {copies.mode(each)}" for each in services]
     output.show({"shared": name}, "\n".join([f"{name} is shared", *modes]), as_json)
     if found is None:
-        _hint_at_similar(name, [each["name"] for each in listing["projects"]])
-    if any(len(each["copies"]) > 1 and each["active_host"] != REPLICATED for each in services):
+        _hint_at_similar(name, [each.name for each in listing.projects])
+    if any(len(each.copies) > 1 and each.active_host != REPLICATED for each in services):
         output.note(copies.STILL_RUNS)
 
 
@@ -141,30 +137,26 @@ def release(name: str, host: str | None, yes: bool, as_json: bool, client: http.
     The project goes to the host that has its containers. If none has any, it goes to the next host that runs it.
     On every other host, its containers keep running as on plain Docker, and no longer reach the rest of it.
     """
-    listing = options.read(client, PATH, consistency="strong")
+    listing = decoding.read(client, PATH, ProjectList, consistency="strong")
     found = _find(listing, name)
     keeper = (host or "").lower()
-    if found is not None and keeper in found["hosts"] and found["host"] != keeper and len(found["hosts"]) > 1:
+    if found is not None and keeper in found.hosts and found.host != keeper and len(found.hosts) > 1:
         lines = [f"Only the containers on {keeper} will get the calls for {name}, whichever host is active now:"]
         _confirm([*lines, *_services(listing, name)], f"release {name}", yes)
     output.require_success(client.write("DELETE", http.with_query(http.path("projects", name), {"host": host})))
 
-    found = _find(options.read(client, PATH, consistency="strong"), name)
-    owner = None if found is None else found["host"]
+    found = _find(decoding.read(client, PATH, ProjectList, consistency="strong"), name)
+    owner = None if found is None else found.host
     text = f"{name} belongs to {owner or 'the next host that runs it'}"
     output.show({"released": name, "host": owner}, text, as_json)
 
 
-def _find(listing: Mapping[str, Any], name: str) -> Mapping[str, Any] | None:
-    return next((each for each in listing["projects"] if each["name"] == name), None)
+def _find(listing: ProjectList, name: str) -> ProjectView | None:
+    return next((each for each in listing.projects if each.name == name), None)
 
 
-def _services(listing: Mapping[str, Any], name: str) -> list[str]:
-    return [
-        f"  {each['name']}: {copies.describe(msgspec.convert(each, ServiceHosts))}"
-        for each in listing["services"]
-        if each["namespace"] == name
-    ]
+def _services(listing: ProjectList, name: str) -> list[str]:
+    return [f"  {each.name}: {copies.describe(each)}" for each in listing.services if each.namespace == name]
 
 
 def _confirm(lines: Sequence[str], action: str, yes: bool) -> None:

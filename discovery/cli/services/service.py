@@ -3,19 +3,21 @@
 import shlex
 import sys
 import time
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from http import HTTPStatus
 from typing import Any, Final
 
 import click
+import msgspec
 from click.shell_completion import CompletionItem
 
+from discovery.api.schema.responses.services import ServiceView
 from discovery.base import limits, service_settings
 from discovery.base.access import mesh
 from discovery.base.model import REPLICATED
 from discovery.base.syntax import inputs
 from discovery.base.traffic import selection
-from discovery.cli.common import callers, options, output, targets
+from discovery.cli.common import callers, decoding, options, output, targets
 from discovery.cli.common.command import CONNECTION_SECTION, Group
 from discovery.cli.explain import copies
 from discovery.cli.services import listing, split
@@ -23,6 +25,8 @@ from discovery.client import http
 from discovery.client.instance import Instance
 from discovery.client.problem import format_problem
 from discovery.client.service_names import Service
+lazy from discovery.api.schema.responses.instances import Instances
+lazy from discovery.api.schema.responses.outages import Outages
 
 ATTEMPTS_MAX: Final = 10
 ADDRESS_POLLS_MAX: Final = 20
@@ -46,9 +50,6 @@ _UNSET_NAMES: Final = {
     **{singular: name for name, singular in _SINGULARS.items()},
     **{name: name for name in service_settings.BY_NAME},
 }
-_SHOWN_BY_EVERY_SERVER: Final = frozenset(service_settings.BY_NAME) - {"active_host"}  # a write that omits it keeps it
-Json = dict[str, Any]
-"""A service as the API returns it."""
 
 
 class _Tiers(click.ParamType[Any]):
@@ -164,7 +165,8 @@ def show(name: str, namespace: str, consistency: str | None, as_json: bool, clie
     response = client.get(http.with_query(target.path(), {"consistency": consistency}))
     is_missing = response.status == HTTPStatus.NOT_FOUND
     hint = listing.environment_hint(client, target.namespace) if is_missing else ""
-    _print(output.require_success(response, hint).json(), as_json)
+    view, document = decoding.decode_both(output.require_success(response, hint), ServiceView)
+    output.show(document, _describe(view), as_json)
 
 
 @service.command(
@@ -227,44 +229,47 @@ def set_(
         changes["allow_from"] = _parse_callers(values["allow_from"], target.namespace)
     changes |= {kept.name: kept.default for kept in service_settings.KEPT_IF_OMITTED if kept.name in removed}
     may_create = force or "allow_from" not in changes  # after a typo, the real service would keep its callers
-    before, view = _update(
+    before, after = _update(
         client, target, changes, removed, if_revision, visible, may_create=may_create, force=force and replicated
     )
     if changes.get("service_address"):
-        view = _await_address(client, target, view)
-    _print(view, as_json)
-    output.print_notes(view)
+        after = _await_address(client, target, after)
+    output.show(after.document, _describe(after.view), as_json)
+    output.print_notes(after.view.notes)
     if replicated and not before:
         output.warn(f"{target} did not exist. If you meant another service, run `discovery service delete {target}`")
     if values["allow_from"]:
-        _note_lost_callers(target, before.get("allow_from", []), view.get("allow_from", []))
+        _note_lost_callers(target, before.allow_from if before else (), after.view.allow_from)
 
 
-def _clearing(view: Json) -> Json:
+def _clearing(document: decoding.Document) -> decoding.Document:
     """Return the values that clear those settings of a service that a write would otherwise keep.
 
     The active host stays, because without it the calls would go to every copy.
     """
     kept = (setting for setting in service_settings.KEPT_IF_OMITTED if setting.name != "active_host")
-    return {setting.name: setting.default for setting in kept if not setting.is_default(view.get(setting.name))}
+    return {setting.name: setting.default for setting in kept if not setting.is_default(document.get(setting.name))}
 
 
-def _await_address(client: http.Client, target: Service, view: Json) -> Json:
+def _await_address(
+    client: http.Client, target: Service, written: decoding.Decoded[ServiceView]
+) -> decoding.Decoded[ServiceView]:
     """Wait briefly for the leader to allocate a service's address, because the next command may resolve the name."""
     for _ in range(ADDRESS_POLLS_MAX):
-        if view.get("address") and view.get("address_obstacle") != "off":
-            return view
+        if written.view.address and written.view.address_obstacle != "off":
+            return written
         time.sleep(ADDRESS_POLL_S)
-        current = options.read(client, target.path())
-        view = view | {field: current.get(field) for field in ("address", "address_obstacle")}
+        current = decoding.read(client, target.path(), ServiceView)
+        allocated = {"address": current.address, "address_obstacle": current.address_obstacle}
+        written = decoding.Decoded(msgspec.structs.replace(written.view, **allocated), written.document | allocated)
     output.note(f"{target} has no service address yet; `discovery explain {target}` says why")
-    return view
+    return written
 
 
-def _note_lost_callers(target: Service, before: list[str], after: list[str]) -> None:
+def _note_lost_callers(target: Service, before: Sequence[str], after: Sequence[str]) -> None:
     """Name the callers that a new list no longer admits, because the user may have meant to add to the old one."""
     if lost := [entry for entry in before if mesh.admitting_entry(after, entry) is None]:
-        command = f"discovery service set {target} --allow-from {shlex.quote(','.join(after + lost))}"
+        command = f"discovery service set {target} --allow-from {shlex.quote(','.join([*after, *lost]))}"
         output.note(f"removed {', '.join(lost)} from allow_from; to allow the old and the new callers, run: {command}")
 
 
@@ -317,21 +322,24 @@ def split_(
         instances = _instances(client, target, "the split is unchanged, because listing the instances failed")
         if reason := split.mistyped_tag(shares, instances):
             output.fail(reason, hint="nothing has changed; correct the tag, or pass --force")
+    before: ServiceView | None
     if not pairs:  # also before --clear, which must not create a service
-        before = view = options.read(client, target.path(), consistency="strong" if clear else consistency)
+        before = view = decoding.read(
+            client, target.path(), ServiceView, consistency="strong" if clear else consistency
+        )
     if pairs or clear:
         changes, removed = ({"split": shares}, ()) if pairs else ({}, ("split",))
-        before, view = _update(client, target, changes, removed, if_revision, visible)
+        before, (view, _) = _update(client, target, changes, removed, if_revision, visible)
     report = split.SplitEffect([], [])
-    if view.get("split"):
+    if view.split:
         if instances is None:  # with --force, a long list cannot delay a rollback
             instances = _instances(
                 client, target, f"{'the split is set, but ' if pairs else ''}listing the instances failed"
             )
         report = split.report(str(target), view, instances)
     _print_split(target, view, report, as_json)
-    previous = before.get("split", {})
-    if previous != view.get("split", {}) and (report.warnings or clear or sys.stderr.isatty()):
+    previous = before.split if before else {}
+    if previous != view.split and (report.warnings or clear or sys.stderr.isatty()):
         output.note(f"the split has changed; to undo that, run: {split.command_line(str(target), previous)}")
 
 
@@ -360,15 +368,18 @@ def promote(
             f"--host must name one host; for replicas, run `discovery service set {target} --replicated`"
         )
     listing.hint_if_unknown(client, target)
-    before, view = _update(client, target, {"active_host": host}, (), if_revision, None, may_create=False, force=force)
-    output.show(view, f"{target} is active on {host}", as_json)
-    if not view["ready"]:
+    before, (view, document) = _update(
+        client, target, {"active_host": host}, (), if_revision, None, may_create=False, force=force
+    )
+    former_host = before.active_host if before else None
+    output.show(document, f"{target} is active on {host}", as_json)
+    if not view.ready:
         output.warn(f"no instance on {host} is ready, so calls fail; see `discovery explain {target}`")
-    if before.get("active_host") != host and (force or view["instances"] > view["ready"]):
+    if former_host != host and (force or view.instances > view.ready):
         output.note(copies.STILL_RUNS)
         if force:
             output.note("On a host that cannot be reached, its neighbors can call it until that host hears of this.")
-    if before.get("active_host") != host:
+    if former_host != host:
         callers.note_affected(client, [target])
 
 
@@ -382,28 +393,30 @@ def _update(
     *,
     may_create: bool = True,
     force: bool = False,
-) -> tuple[Json, Json]:
-    """Change and remove settings with compare-and-swap. Return the service before (empty if absent) and after."""
+) -> tuple[ServiceView | None, decoding.Decoded[ServiceView]]:
+    """Change and remove settings with compare-and-swap. Return the service before (if it existed) and after."""
     path = target.path()
     for _ in range(ATTEMPTS_MAX if if_revision is None else 1):
         response = client.get(f"{path}?consistency=strong")
-        current = {} if response.status == HTTPStatus.NOT_FOUND else output.require_success(response).json()
+        current = None
+        stored: decoding.Document = {}  # it also has the settings that only a newer server knows, which must stay
+        if response.status != HTTPStatus.NOT_FOUND:
+            current, stored = decoding.decode_both(output.require_success(response), ServiceView)
         if not (current or may_create):
             hint = "correct the name" + (
                 ", or add --force before its first instance" if "allow_from" in changes else ""
             )
             output.fail(f"{target} does not exist", hint=hint)
-        if current and not current.keys() >= _SHOWN_BY_EVERY_SERVER.union(changes):
-            output.fail(f"{response.server} is too old to show all settings of {target}", hint="upgrade that server")
         if "aliases" in changes and {"aliases", "all"}.isdisjoint(removed):
-            _reject_lost_aliases(current.get("aliases", []), changes["aliases"])
-        kept = _clearing(current) if "all" in removed else current
+            _reject_lost_aliases(current.aliases if current else (), changes["aliases"])
+        kept = _clearing(stored) if "all" in removed else stored
         body = {key: value for key, value in kept.items() if key not in (*_READ_ONLY, *removed)} | dict(changes)
-        query = {"if_revision": current.get("revision", 0) if if_revision is None else if_revision, "visible": visible}
+        revision = current.revision if current else 0
+        query = {"if_revision": revision if if_revision is None else if_revision, "visible": visible}
         response = client.write("PUT", http.with_query(path, query | {"force": "true" if force else None}), body)
         if response.status != HTTPStatus.PRECONDITION_FAILED:
             break
-    return current, output.require_success(response).json()
+    return current, decoding.decode_both(output.require_success(response), ServiceView)
 
 
 def _reject_lost_aliases(stored: Iterable[str], given: Iterable[str]) -> None:
@@ -420,23 +433,22 @@ def _reject_lost_aliases(stored: Iterable[str], given: Iterable[str]) -> None:
 def _instances(client: http.Client, target: Service, failure: str) -> list[Instance]:
     """Return all instances of a service. If a request fails, print ``failure`` and the reason, and exit with 1."""
 
-    def read_page(after: str | None) -> Any:
+    def read_page(after: str | None) -> Instances:
         query = {"limit": limits.LIST_LIMIT_MAX, "after": after}
         with output.failing_on(http.Unreachable, prefix=f"{failure}: "):
             response = client.get(http.with_query(target.path("instances"), query))
         if not response.ok:
             output.fail(f"{failure}: {format_problem(response)}")
-        return response.json()
+        return decoding.decode(response, Instances)
 
-    return [Instance.from_json(each) for page in options.pages(read_page) for each in page["instances"]]
+    views = (view for page in decoding.pages(read_page) for view in page.instances)
+    return [Instance.from_json(msgspec.to_builtins(view)) for view in views]
 
 
-def _print_split(target: Service, view: Json, report: split.SplitEffect, as_json: bool) -> None:
+def _print_split(target: Service, view: ServiceView, report: split.SplitEffect, as_json: bool) -> None:
     if as_json:
         tags = [row._asdict() for row in report.rows]
-        output.print_json(
-            {"service": str(target), "revision": view["revision"], "split": view.get("split", {}), "tags": tags}
-        )
+        output.print_json({"service": str(target), "revision": view.revision, "split": view.split, "tags": tags})
     elif report.rows:
         rows = [(row.tag, f"{row.share:g}%", row.ready, f"{row.traffic:g}%") for row in report.rows]
         click.echo(output.table(("TAG", "SHARE", "READY", "TRAFFIC"), rows))
@@ -458,17 +470,17 @@ def delete(name: str, namespace: str, as_json: bool, client: http.Client) -> Non
     target = targets.service(name, namespace)
     before = client.get(f"{target.path()}?consistency=strong")
     existed = before.status != HTTPStatus.NOT_FOUND
-    view = output.require_success(before).json() if existed else {}
-    if existed:
-        has_instances = view["instances"]
+    view = decoding.decode(output.require_success(before), ServiceView) if existed else None
+    if view is not None:
+        has_instances = view.instances
         response = client.write("DELETE", target.path())
         hint = f"to keep the instances and reset the settings, run `discovery service set {target} --unset all`"
         output.require_success(response, hint if response.status == HTTPStatus.CONFLICT and has_instances else "")
         output.require_success(client.write("DELETE", target.path("address")))
     if as_json:
         output.print_json({"service": str(target), "existed": existed})
-    elif view.get("address"):
-        click.echo(f"deleted {target}, and released its address {view['address']}")
+    elif view is not None and view.address:
+        click.echo(f"deleted {target}, and released its address {view.address}")
     elif existed:
         click.echo(f"deleted the settings of {target}")
     else:
@@ -488,11 +500,11 @@ def dismiss(name: str, namespace: str, as_json: bool, client: http.Client) -> No
     target = targets.service(name, namespace)
     before = client.get(http.path("outages"))
     output.require_success(client.write("DELETE", f"{target.path()}/lost"))
-    listed = output.require_success(before).json()
-    lost = {f"{each['namespace']}/{each['service']}": each["lost"] for each in listed["services"]}
-    looping = {f"{each['namespace']}/{each['service']}" for each in listed["services"] if each.get("crashes")}
-    away = {f"{each['namespace']}/{each['service']}" for each in listed["services"] if each.get("maintenance_hosts")}
-    is_complete = len(lost) == listed["down"] + listed["degraded"] + listed["drained"]
+    listed = decoding.decode(output.require_success(before), Outages)
+    lost = {f"{each.namespace}/{each.service}": each.lost for each in listed.services}
+    looping = {f"{each.namespace}/{each.service}" for each in listed.services if each.crashes}
+    away = {f"{each.namespace}/{each.service}" for each in listed.services if each.maintenance_hosts}
+    is_complete = len(lost) == listed.down + listed.degraded + listed.drained
     if as_json:
         output.print_json({"dismissed": str(target)})
     elif str(target) in looping:
@@ -505,41 +517,38 @@ def dismiss(name: str, namespace: str, as_json: bool, client: http.Client) -> No
         click.echo(f"dismissed the lost instances of {target}")
 
 
-def _print(view: Mapping[str, Any], as_json: bool) -> None:
-    if as_json:
-        output.print_json(view)
-        return
-    # A server shows only the settings that it knows.
-    settings = {name: _format_setting(name, view[name]) for name in service_settings.BY_NAME if name in view}
-    held = f", {view['braked']} held back" if view.get("braked") else ""
+def _describe(view: ServiceView) -> str:
+    values = msgspec.structs.asdict(view)
+    settings = {name: _format_setting(view, name, values[name]) for name in service_settings.BY_NAME}
+    held = f", {view.braked} held back" if view.braked else ""
     pairs = [
-        ("service", f"{view['namespace']}/{view['name']}"),
-        ("instances", f"{view['instances']}, {view['ready']} ready{held}"),
+        ("service", f"{view.namespace}/{view.name}"),
+        ("instances", f"{view.instances}, {view.ready} ready{held}"),
         ("address", _format_address(view)),
         *settings.items(),
-        ("revision", view["revision"]),
-        ("dns", " ".join(view["dns"])),
+        ("revision", view.revision),
+        ("dns", " ".join(view.dns)),
     ]
-    output.show(view, output.fields(pairs), as_json)
+    return output.fields(pairs)
 
 
-def _format_address(view: Mapping[str, Any]) -> str | None:
-    if view.get("address_obstacle"):
-        return f"{view['address']}, not in DNS answers; see `discovery explain {view['namespace']}/{view['name']}`"
-    return view.get("address")
+def _format_address(view: ServiceView) -> str | None:
+    if view.address_obstacle:
+        return f"{view.address}, not in DNS answers; see `discovery explain {view.namespace}/{view.name}`"
+    return view.address
 
 
-def _format_setting(name: str, value: Any) -> object:
+def _format_setting(view: ServiceView, name: str, value: object) -> object:
     if name == "ports":
-        return output.ports(value)
+        return output.ports(view.ports)
     if name == "active_host" and value == REPLICATED:
         return "any (replicated)"
     if name == "split":
-        return split.format_split(value)
+        return split.format_split(view.split)
     setting = service_settings.BY_NAME[name]
     if setting.kind == "integer" and setting.default == 0:  # 0 turns it off
         return value or None
-    if isinstance(value, list):
+    if isinstance(value, tuple):
         return ",".join(value)
     if isinstance(value, bool):
         return str(value).lower()

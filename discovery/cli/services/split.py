@@ -5,10 +5,12 @@ import re
 import shlex
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import click
+import msgspec
 
+from discovery.api.schema.responses.services import SettingsView
 from discovery.base import limits
 from discovery.base.traffic import selection
 from discovery.client.instance import Instance
@@ -67,10 +69,11 @@ def command_line(service: str, split: Mapping[str, float]) -> str:
     return f"discovery service split {service} {separator}{format_split(split) or '--clear'}"
 
 
-def report(service: str, settings: Mapping[str, Any], instances: Sequence[Instance]) -> SplitEffect:
+def report(service: str, settings: SettingsView, instances: Sequence[Instance]) -> SplitEffect:
     """Compare the split in a service's settings with its instances. Locality does not change the shares."""
-    split: Mapping[str, float] = settings["split"]
-    state = ServiceState(service, instances, ServiceSettings.from_json(settings), selection.Position())
+    split = settings.split
+    policy = ServiceSettings.from_json(msgspec.to_builtins(settings))
+    state = ServiceState(service, instances, policy, selection.Position())
     traffic = {group.tag: group.percent for group in state.select((), None).groups}
     ready = state.candidates()
     counts = Counter(tag for instance in ready for tag in set(instance.tags))

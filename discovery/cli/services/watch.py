@@ -2,12 +2,13 @@
 
 import base64
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
 
 import click
+import msgspec
 
+from discovery.api.schema.responses.watch import WatchLine
 from discovery.cli.common import options, output, targets
 from discovery.cli.common.command import Command
 from discovery.cli.services import kv_space
@@ -66,8 +67,8 @@ def watch(
     query = {"namespace": namespace, "service": service, "key_prefix": stored}
     show = _print_json if as_json else _print_text
 
-    def show_consul(batch: Sequence[tuple[bytes, Mapping[str, Any]]]) -> None:
-        changes = (kv_space.as_consul(change) for _, change in batch)
+    def show_consul(batch: Batch) -> None:
+        changes = (kv_space.as_consul(_decode(line), dict(document)) for line, document in batch)
         show([(f"{json.dumps(change)}\n".encode(), change) for change in changes])
 
     client = Client(to_list(servers, learns=True), options.credentials(), token_file=token_file)
@@ -87,20 +88,21 @@ def _without_repeats(show: BatchHandler) -> BatchHandler:
     """Return a handler that omits the changes of the host's view that ``show`` already has."""
     digests: dict[str, int] = {}
 
-    def is_news(change: Mapping[str, Any]) -> bool:
-        if change.get("resource") != "instance":
+    def is_news(line: bytes, document: Mapping[str, object]) -> bool:
+        change = _decode(line)
+        if change.resource != "instance":
             return True
         name = _name(change)
         before = digests.pop(name, None)
-        if change["kind"] == "put":
-            digests[name] = hash(repr(change["instance"]))
-        return change.get("reason") != "view" or digests.get(name) != before
+        if change.kind == "put":
+            digests[name] = hash(repr(document["instance"]))  # --json also shows changes of unknown fields
+        return change.reason != "view" or digests.get(name) != before
 
     def handle(batch: Batch) -> None:
-        news = [(line, change) for line, change in batch if is_news(change)]
+        news = [(line, document) for line, document in batch if is_news(line, document)]
         if news:
-            _, last = news[-1]
-            if last.get("more"):  # the changes that followed it were omitted, so it now ends the batch
+            line, last = news[-1]
+            if _decode(line).more:  # the changes that followed it were omitted, so it now ends the batch
                 last = {field: value for field, value in last.items() if field != "more"}
                 news[-1] = (f"{json.dumps(last)}\n".encode(), last)
         show(news)
@@ -108,32 +110,35 @@ def _without_repeats(show: BatchHandler) -> BatchHandler:
     return handle
 
 
-def _print_json(batch: Sequence[tuple[bytes, Mapping[str, Any]]]) -> None:
+def _decode(line: bytes) -> WatchLine:
+    with output.failing_on(msgspec.DecodeError, prefix="cannot read a line of the watch: "):
+        return msgspec.json.decode(line, type=WatchLine)
+
+
+def _print_json(batch: Batch) -> None:
     for line, _ in batch:
         click.echo(line, nl=False)
 
 
-def _print_text(batch: Sequence[tuple[bytes, Mapping[str, Any]]]) -> None:
-    for _, change in batch:
-        if change["kind"] in ("put", "delete"):
-            click.echo(
-                output.row((f"{change['revision']:>8}", f"{change['kind']:<6}", _name(change), *_details(change)))
-            )
+def _print_text(batch: Batch) -> None:
+    for line, _ in batch:
+        change = _decode(line)
+        if change.kind in ("put", "delete"):
+            click.echo(output.row((f"{change.revision:>8}", f"{change.kind:<6}", _name(change), *_details(change))))
 
 
-def _name(change: Mapping[str, Any]) -> str:
-    if change["resource"] == "key":
-        return str(change["key"])
-    return "/".join(change[part] for part in ("namespace", "service", "id") if part in change)
+def _name(change: WatchLine) -> str:
+    if change.resource == "key":
+        return change.key or ""
+    return "/".join(part for part in (change.namespace, change.service, change.id) if part)
 
 
-def _details(change: Mapping[str, Any]) -> tuple[object, ...]:
+def _details(change: WatchLine) -> tuple[object, ...]:
     """Return the new value, or the reason for a deletion."""
-    if change["kind"] == "delete":
-        return (change["reason"],)
-    if change["resource"] == "key":
-        return (base64.b64decode(change["value_base64"]).decode(errors="replace"),)
-    if change["resource"] == "service":
-        return ("settings",)
-    instance = change["instance"]
-    return output.addresses(instance), output.ports(instance["ports"]), instance["status"]
+    if change.kind == "delete":
+        return (change.reason or None,)
+    if change.resource == "key":
+        return (base64.b64decode(change.value_base64 or "").decode(errors="replace"),)
+    if instance := change.instance:
+        return output.addresses(instance), output.ports(instance.ports), instance.status
+    return ("settings",)

@@ -9,12 +9,14 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
+from discovery.api.schema.responses.services import ServiceView
 from discovery.cli import main
 from discovery.cli.root import group
 from discovery.cli.services import kv
 from discovery.cli.services.defaults import default_id
 from discovery.client.http import Client
 from harness.api import cluster_views
+from harness.api.filled import filled
 
 INSTANCE: dict[str, Any] = {
     "namespace": "default", "service": "web", "id": "web-0", "addresses": ["10.0.0.7"],
@@ -25,7 +27,7 @@ INSTANCE: dict[str, Any] = {
 }  # fmt: skip
 EVENT = {
     "kind": "expired", "namespace": "default", "service": "web", "id": "web-0", "revision": 43,
-    "time": "2026-11-24T12:00:00Z", "actor": "n1", "last_heartbeat": None, "detail": "",
+    "time": "2026-11-24T12:00:00Z", "actor": "n1", "last_heartbeat": None, "detail": "", "planned": None,
 }  # fmt: skip
 MEMBERS = [
     cluster_views.member("n1", http="http://127.0.0.1:8500", applied=9),
@@ -57,9 +59,9 @@ ROWS: list[tuple[str, str, object, str]] = [
     ("deregister Web.Default web-0", f"DELETE {WEB_0}", {}, ""),
     ("deregister web.default.svc.cluster.local. web-0", f"DELETE {WEB_0}", {}, ""),
     ("register default/web/web-0 --status NOT-READY", f"PUT {WEB_0}", INSTANCE, "default/web/web-0"),
-    ("heartbeat default/web/web-0", f"PUT {WEB_0}/heartbeat", {"ttl": 10}, "renewed"),
+    ("heartbeat default/web/web-0", f"PUT {WEB_0}/heartbeat", {"ttl": 10, "remaining": 10}, "renewed"),
     ("instances prod/web", "GET /api/v1/namespaces/prod/services/web/instances?service_address=true",
-     {"instances": [INSTANCE]}, "INSTANCE"),
+     {"instances": [INSTANCE], "revision": 4}, "INSTANCE"),
     ("events web", "GET /api/v1/events?service=web&marks=true", {"events": [EVENT]}, "expired"),
     ("events default/web/web-0", "GET /api/v1/events?namespace=default&service=web&marks=true",
      {"events": [EVENT]}, "expired"),
@@ -68,12 +70,12 @@ ROWS: list[tuple[str, str, object, str]] = [
     ("members ls", "GET /api/v1/agents", CLUSTER | NO_AGENTS, "n2      leader"),
     ("heartbeat web web-0", f"PUT {WEB_0}/heartbeat", {"ttl": None, "remaining": None}, "permanent"),
     ("services -n prod", "GET /api/v1/namespaces/prod/services",
-     {"services": [{"name": "web", "instances": 3, "ready": 2}], "revision": 4}, "web      3          2"),
+     {"services": [{"name": "web", "instances": 3, "ready": 2, "braked": 0}], "revision": 4}, "web      3          2"),
     ("services", "GET /api/v1/namespaces/default/services",
      {"services": [{"name": "web", "instances": 9, "ready": 9, "braked": 4}], "revision": 4},
      "web      9          9      4"),
     ("services --strong --limit 1", "GET /api/v1/namespaces/default/services?consistency=strong&limit=1",
-     {"services": [{"name": "web", "instances": 3, "ready": 2}], "revision": 4, "next": "web"},
+     {"services": [{"name": "web", "instances": 3, "ready": 2, "braked": 0}], "revision": 4, "next": "web"},
      "more entries follow; continue with --after web"),
     ("instances web --status ready --tag v2",
      "GET /api/v1/namespaces/default/services/web/instances?tag=v2&status=ready&service_address=true",
@@ -168,7 +170,7 @@ ANSWER = {"name": "a.", "type": "A", "ttl": 5, "data": "10.0.0.7"}
     ("line", "body"),
     [
         ("overlay list", {"hosts": []}),
-        ("instances web", {"instances": [INSTANCE]}),
+        ("instances web", {"instances": [INSTANCE], "revision": 4}),
         ("events --json", {"events": [EVENT]}),
         ("resolve a.", {"rcode": "NOERROR", "answers": [ANSWER], "stale": True}),
     ],
@@ -183,7 +185,10 @@ def test_command_warns_if_the_server_is_stale(cli, server, line: str, body: obje
 
 
 def test_command_with_several_requests_warns_once_of_a_stale_server(cli, server) -> None:
-    server.respond_with((200, {"rcode": "NOERROR", "answers": [ANSWER], **INSTANCE}, STALE))
+    server.respond_with(
+        (200, filled(ServiceView, {"dns": INSTANCE["dns"]}), STALE),
+        (200, {"rcode": "NOERROR", "answers": [ANSWER], "stale": True}, STALE),
+    )
 
     result = cli("resolve", "default/web")
 
@@ -199,7 +204,7 @@ def test_usual_lag_gets_no_warning(cli, server) -> None:
 
 def test_resolve_escapes_control_characters_from_an_old_server(cli, server) -> None:
     answer = {"name": "a.", "type": "TXT", "ttl": 5, "data": '"a=\x1b[31m\nü"'}
-    server.respond_with((200, {"rcode": "NOERROR", "answers": [answer]}))
+    server.respond_with((200, {"rcode": "NOERROR", "answers": [answer], "stale": False}))
     assert cli("resolve", "a.", "txt").stdout == 'a. 5 IN TXT "a=\\x1b[31m\\nü"\n'
 
 
@@ -241,9 +246,9 @@ JSON_ROWS = [
     ("register web -a 10.0.0.7 --id web-0", INSTANCE),
     ("heartbeat web web-0", {"ttl": 10, "remaining": 10}),
     ("services", {"services": [], "revision": 4}),
-    ("instances web", {"instances": [INSTANCE], "revision": 4}),
-    ("resolve web", {"rcode": "NOERROR", "answers": [{}], "stale": False}),
-    ("events", {"events": [EVENT], "marks": []}),
+    ("instances web", {"instances": [INSTANCE | {"added_later": 1}], "revision": 4}),
+    ("resolve web", {"rcode": "NOERROR", "answers": [ANSWER | {"added_later": 1}], "stale": False}),
+    ("events", {"events": [EVENT | {"added_later": 1}], "marks": []}),
     ("kv put a 1", {"revision": 9}),
     ("kv delete a", {"deleted": 0, "revision": 9}),
     ("kv list", {"items": [KEY], "revision": 9}),
@@ -251,7 +256,8 @@ JSON_ROWS = [
 
 
 @pytest.mark.parametrize(("line", "response"), JSON_ROWS, ids=[row[0] for row in JSON_ROWS])
-def test_json_prints_the_server_response_on_one_line(cli, server, line: str, response: object) -> None:
+def test_json_prints_the_server_response_on_one_line(cli, server, line: str, response: dict[str, object]) -> None:
+    response = response | {"added_later": True}
     server.respond_with((200, response))
     result = cli(*line.split(), "--json")
     assert json.loads(result.stdout) == response
@@ -440,7 +446,7 @@ def test_edge_that_cannot_verify_its_own_token_points_to_a_revocation(cli, serve
 
 
 def test_deletion_does_not_reuse_the_connection_that_waited_for_the_user(server, monkeypatch):
-    server.respond_with((200, {"items": [{"key": "a/b"}]}))
+    server.respond_with((200, {"items": [KEY | {"key": "a/b"}], "revision": 9}))
     monkeypatch.setattr("click.confirm", lambda *_, **__: True)
     with Client([server.url]) as client:
         kv._confirm("a/", "a/", client)

@@ -205,7 +205,7 @@ def test_script_can_still_list_a_service_named_list(cli, server) -> None:
 @pytest.mark.parametrize("verb", ["list", "ls", "get", "show"])
 @pytest.mark.parametrize("noun", ["instances", "events"])
 def test_verb_in_a_pipe_lists_everything_if_no_service_has_its_name(cli, server, noun, verb):
-    everything = (200, {"instances": [], "events": []})
+    everything = (200, {"instances": [], "events": [], "revision": 4})
     server.respond_with(everything)
     cli(noun, "--json")
     expected = server.requests[-1].path

@@ -45,7 +45,8 @@ def test_invalid_caller_is_a_usage_error(cli: Any, server: Any, text: str, messa
 def test_server_that_omits_a_setting_gets_no_write_that_would_drop_it(cli: Any, server: Any, option: str) -> None:
     server.respond_with((200, AT_OLD_EDGE))
     result = cli("service", "set", "api", option)
-    assert (result.exit_code, "too old to show all settings" in result.stderr) == (1, True)
+    assert result.exit_code == 1
+    assert "missing required field `allow_from`" in result.stderr
     assert [request.method for request in server.requests] == ["GET"]
 
 

@@ -5,7 +5,8 @@ import time
 
 import pytest
 
-from discovery.api.schema.responses.instances import Instances
+from discovery.api.schema.responses.holds import Holds
+from discovery.api.schema.responses.instances import Instances, InstanceView
 from discovery.base.traffic.projects import CallerGroup, PrivateContainer
 from discovery.cli.common import callers
 from discovery.cli.services import calls
@@ -154,8 +155,8 @@ def test_refused_caller_outside_the_projects_gets_no_opening(server, cli, caller
 
 def drain(server, cli, *responses, flags=()):
     """Drain an instance, and answer the requests that follow the change with ``responses``."""
-    instance = {"namespace": "shop", "service": "db", "id": "a", "status": "ready"}
-    reads = [(200, {"instances": []}), (200, instance), (200, {"services": []})]
+    instance = filled(InstanceView, {"namespace": "shop", "service": "db", "id": "a", "status": "ready"})
+    reads = [(200, filled(Holds, {})), (200, instance), (200, {"services": []})]
     server.respond_with(*reads, (200, instance | {"status": "draining"}), *responses)
     return cli("drain", "shop/db/a", *flags)
 

@@ -8,10 +8,13 @@ from unittest import mock
 
 import pytest
 
+from discovery.api.schema.responses.holds import Holds
+from discovery.api.schema.responses.instances import InstanceView
 from discovery.base import feature_levels
 from discovery.base.command import MarkHost
 from discovery.base.model import Instance, Mirror
 from discovery.base.traffic.calls import CallerName, Tally, Update
+from harness.api.filled import filled
 from harness.api.registry import MemoryRegistry
 from harness.api.server import serving
 from harness.cluster.cli import run_cli
@@ -130,8 +133,8 @@ async def test_effect_needs_a_selection(api, query):
 
 
 def test_drain_works_with_a_server_that_cannot_tell_the_effect(server, cli):
-    instance = {"namespace": "default", "service": "web", "id": "a", "status": "ready"}
-    reads = [(200, {"instances": []}), (200, instance), (403, {})]
+    instance = filled(InstanceView, {"namespace": "default", "service": "web", "id": "a", "status": "ready"})
+    reads = [(200, filled(Holds, {})), (200, instance), (403, {})]
     server.respond_with(*reads, (200, instance | {"status": "draining"}))
     result = cli("drain", "web", "a")
     assert result.exit_code == 0

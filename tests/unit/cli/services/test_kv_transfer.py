@@ -6,9 +6,11 @@ import random
 
 import pytest
 
+from discovery.api.schema.responses.watch import WatchLine
 from discovery.base import limits
 from discovery.cli.services import kv_file
 from discovery.cli.services.kv_file import Entry
+from harness.api.filled import filled
 
 
 @pytest.mark.parametrize("seed", range(10))
@@ -137,7 +139,7 @@ def test_failed_import_says_how_many_keys_were_written(cli, server) -> None:
 
 
 def watch(*changes: dict[str, object]) -> tuple[int, bytes]:
-    return 200, "".join(json.dumps({"lease": None, **change}) + "\n" for change in changes).encode()
+    return 200, "".join(json.dumps(filled(WatchLine, {"lease": None, **change})) + "\n" for change in changes).encode()
 
 
 def test_export_applies_the_changes_up_to_synced(cli, server) -> None:

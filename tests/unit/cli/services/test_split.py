@@ -10,6 +10,7 @@ from discovery.api.schema import views
 from discovery.api.schema.codec import encode
 from discovery.cli.services import split
 from discovery.client import Instance
+from harness.api import service_views
 
 CURRENT = json.loads(encode(views.service("default", "web", None, (0, 0), 0, "local")))
 
@@ -67,7 +68,7 @@ def test_usage_error_sends_nothing(cli: Any, server: Any, arguments: str, messag
 )
 def test_report_warns_of_unexpected_traffic(shares: Any, traffic: list[float], warnings: list[str]) -> None:
     instances = [instance("blue"), instance("blue"), instance("green"), instance("red", status="not_ready")]
-    report = split.report("default/web", {"split": shares}, instances)
+    report = split.report("default/web", service_views.service(split=shares), instances)
     assert [row.traffic for row in report.rows] == traffic
     assert len(report.warnings) == len(warnings)
     assert all(part in warning for part, warning in zip(warnings, report.warnings, strict=True))
@@ -90,7 +91,7 @@ def test_share_for_an_unknown_tag_is_refused_if_it_misdirects_traffic(shares: An
 
 
 def test_report_names_standbys_and_an_empty_service() -> None:
-    settings = {"split": {"v1": 90, "v2": 10}, "use_priority": True}
+    settings = service_views.service(split={"v1": 90, "v2": 10}, use_priority=True)
     assert (
         "'v2' has only standbys"
         in split.report("web", settings, [instance("v1"), instance("v2", priority=1)]).warnings[0]
@@ -102,7 +103,9 @@ def test_split_keeps_a_concurrent_change_and_escapes_tags(cli: Any, server: Any)
     tag = "\x1b[2J"
     changed = CURRENT | {"revision": 7, "dns_ttl": 3, "split": {f"{tag}old": 100}}
     written = changed | {"revision": 8, "split": {tag: 100}}
-    server.respond_with((200, CURRENT), (412, {}), (200, changed), (200, written), (200, {"instances": []}))
+    server.respond_with(
+        (200, CURRENT), (412, {}), (200, changed), (200, written), (200, {"instances": [], "revision": 8})
+    )
     result = cli("service", "split", "web", f"{tag}=100", "--force")
     body = json.loads(server.requests[3].body)
     assert (result.exit_code, body["dns_ttl"], body["split"]) == (0, 3, {tag: 100})

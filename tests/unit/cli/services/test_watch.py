@@ -10,11 +10,14 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
+from discovery.api.schema.responses.instances import InstanceView
+from discovery.api.schema.responses.services import SettingsView
 from discovery.base.reserved_keys import kv_entry
 from discovery.cli.root import group
 from discovery.client import watch
 from discovery.client.http import Client
 from discovery.client.watch import Watch, WatchRejected
+from harness.api.filled import filled
 
 COMPACTED = (410, {"title": "Revision compacted", "detail": "revision 3 was compacted", "status": 410})
 BUSY = (503, {"title": "Unavailable", "detail": "this node is at revision 2", "status": 503})
@@ -131,13 +134,13 @@ OF_WEB = {"namespace": "default", "service": "web"}
     ("line", "query", "change", "printed"),
     [
         ("web", "namespace=default&service=web",
-         {**marker("put", 7), "resource": "instance", **OF_WEB, "id": "web-0", "instance": WEB_0},
+         {**marker("put", 7), "resource": "instance", **OF_WEB, "id": "web-0", "instance": filled(InstanceView, WEB_0)},
          "       7  put     default/web/web-0  10.0.0.7  http=8080  ready"),
         ("web -n prod --since 4", "namespace=prod&service=web&since=4",
          {**marker("delete", 7), "resource": "instance", **OF_WEB, "id": "web-0", "reason": "expired"},
          "       7  delete  default/web/web-0  expired"),
         ("-n default", "namespace=default",
-         {**marker("put", 7), "resource": "service", **OF_WEB, "settings": {}},
+         {**marker("put", 7), "resource": "service", **OF_WEB, "settings": filled(SettingsView, {})},
          "       7  put     default/web  settings"),
         ("", "", marker("synced", 7), ""),
         ("--key-prefix config/", "key_prefix=config%2F",
