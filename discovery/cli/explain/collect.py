@@ -52,7 +52,6 @@ from discovery.client.protocol import Unreachable
 from discovery.client.service_state import parse_default_min_healthy
 lazy from discovery.api.schema.responses.keys import Keys
 lazy from discovery.api.schema.responses.outages import Outages
-lazy from discovery.api.schema.responses.problems import ProblemView
 lazy from discovery.api.schema.responses.syncs import Syncs
 
 INSTANCES_MAX: Final = 1_000
@@ -69,6 +68,12 @@ SIDE_LOOKUP_TIMEOUT_S: Final = 0.5
 
 Resolver = Callable[[str], Iterable[str]]
 """Returns the addresses of a name. Raises OSError."""
+
+
+class _Problem(msgspec.Struct):
+    """An error. RFC 9457 makes every member optional, and a proxy may answer in place of the server."""
+
+    detail: str = ""
 
 
 class _ConsulNode(msgspec.Struct, rename="pascal"):
@@ -678,9 +683,9 @@ class Collector:
 
 
 def _detail(response: http.Response) -> str:
-    """Return the reason for an error. That of the Consul API or of a proxy is the body itself."""
+    """Return the reason for an error. The Consul API gives it as plain text."""
     try:
-        detail = msgspec.json.decode(response.body, type=ProblemView).detail
+        detail = msgspec.json.decode(response.body, type=_Problem).detail
     except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         detail = response.body.decode(errors="replace")
     return detail.strip()[:_DETAIL_CHARS_MAX]

@@ -9,7 +9,6 @@ from collections.abc import Callable, Mapping, Sequence
 from http import HTTPStatus
 from typing import Final
 
-from discovery.api.schema.responses.instances import InstanceView
 from discovery.base import limits
 from discovery.base.model import CONTAINER_HOST, STATUSES
 from discovery.base.naming import environments
@@ -21,10 +20,11 @@ from discovery.client.service_names import Service
 lazy from discovery.api.schema.responses.agents import Agents
 lazy from discovery.api.schema.responses.check_results import CheckResults
 lazy from discovery.api.schema.responses.events import Events
+lazy from discovery.api.schema.responses.instances import InstanceView
 lazy from discovery.api.schema.responses.services import Namespaces
 lazy from discovery.cli.explain import collect, diagnosis, instances
 
-Filter = Callable[[InstanceView], bool]
+type Filter = Callable[[InstanceView], bool]
 
 EXPLAINED_SERVICES_MAX: Final = 20
 REASON_CHARS_MAX: Final = 120
