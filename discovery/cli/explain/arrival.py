@@ -17,7 +17,7 @@ from discovery.base.traffic.hosts import NetworkedHost
 from discovery.base.traffic.projects import CallerGroup
 from discovery.cli.explain import instances
 from discovery.cli.explain.facts import Facts, Finding
-from discovery.containers.model import resolvers
+lazy from discovery.containers.model import resolvers
 
 _ON_THE_WAY: Final = frozenset(
     {
