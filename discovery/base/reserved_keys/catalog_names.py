@@ -1,4 +1,4 @@
-"""Map Consul's names to the registry's names and keys, and back. No I/O.
+"""Map the catalog's names to the registry's names and keys, and back. No I/O.
 
 Consul accepts almost any text as a service name, node name or ID. In the registry, a service name is an RFC 1123 label
 and an instance ID has a restricted alphabet. A valid name is used unchanged, so that both APIs and DNS agree on it. Any
@@ -31,7 +31,7 @@ AS_CONSUL: Final = " as consul"
 """Ends a rule whose service has the name that Consul clients use; see :func:`mapped_rule`."""
 
 
-# Key prefixes. They are a stored format; :mod:`.consul_records` describes the values, and :mod:`.own_keys` lists them.
+# Key prefixes. They are a stored format; :mod:`.catalog_records` describes the values, and :mod:`.own_keys` lists them.
 KV: Final = core_keys.CONSUL_KV  # the clients' key-value data; all other keys are the API's own records
 SERVICES: Final = "consul/service/"
 SERVICE_IDS: Final = "consul/service-id/"  # index: node and service ID -> service label, and "/INSTANCE" if stored

@@ -1,4 +1,4 @@
-"""Records that the Consul API stores in keys under ``consul/``, for data that the registry has no field for. No I/O.
+"""Records that the catalog stores in keys under ``consul/``, for data that the registry has no field for. No I/O.
 
 All records are JSON, so ``discovery kv get consul/…`` can print them. Their field names are a stored format.
 """

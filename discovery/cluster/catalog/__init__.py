@@ -1,4 +1,4 @@
-"""Consul's data model, the *catalog*: the nodes, services, checks and sessions of its clients and of agents.
+"""The *catalog* of hosts and checks, with their services and sessions. It has Consul's data model, and its keys.
 
 It is built on the registry. A service is an instance, plus keys for all that an instance has no field for
 (:mod:`discovery.base.reserved_keys.catalog_records`). Nothing here knows HTTP; :mod:`discovery.integrations.consul.api`

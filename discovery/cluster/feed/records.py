@@ -1,6 +1,6 @@
 """What the feed tells a DNS worker besides services and instances. No I/O.
 
-Each record travels as an instance of the namespace ``""`` (:mod:`.consul_keys`), which workers of every release read.
+Each record travels as an instance of the namespace ``""`` (:mod:`.catalog_keys`), which workers of every release read.
 """
 
 from typing import Final, NamedTuple

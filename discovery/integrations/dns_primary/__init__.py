@@ -1,1 +1,1 @@
-"""Primary server functions: zone transfers, NOTIFY and dynamic updates."""
+"""What a primary name server does: zone transfers, NOTIFY and dynamic updates."""

@@ -1,1 +1,1 @@
-"""State shared by the OCI hook, the CNI plugin and the attendant (``discovery attend``)."""
+"""The OCI hook, the CNI plugin and their attendant (``discovery attend``), for runtimes without an engine."""

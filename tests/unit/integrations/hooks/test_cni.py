@@ -602,5 +602,5 @@ def test_gc_continues_after_an_error_and_reports_it(plugin: Plugin) -> None:
 
 def test_configuration_above_the_limit_is_refused_and_not_truncated(plugin: Plugin) -> None:
     data = plugin.input()
-    process = run_plugin(data + b" ", f"from discovery import limits; limits.CNI_CONFIG_BYTES_MAX = {len(data)}")
+    process = run_plugin(data + b" ", f"from discovery.base import limits; limits.CNI_CONFIG_BYTES_MAX = {len(data)}")
     assert (process.returncode, b"is larger than" in process.stdout) == (1, True)
