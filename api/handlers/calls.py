@@ -11,6 +11,7 @@ from discovery.api.request.context import ALREADY_VISIBLE, JSON, Call
 from discovery.api.request.pagination import in_slices
 from discovery.api.request.token_access import require_agent
 from discovery.api.schema import codec, requests
+from discovery.api.schema.responses.calls import CallerName as CallerView
 from discovery.api.schema.responses.calls import Calls, CallView
 from discovery.api.schema.types import FLAG, TEXT, Body, Field, Kind, choice, integer_range, list_of
 from discovery.base import limits
@@ -63,16 +64,17 @@ def _with_readable_caller(call: Call, tally: Tally) -> Tally:
 
 
 def _view(tally: Tally, hosts: Iterable[str]) -> CallView:
+    caller = tally.caller
     return CallView(
         namespace=tally.namespace,
         service=tally.service,
         address=tally.address,
         port=tally.port,
-        caller=tally.caller,
+        caller=CallerView(caller.kind, caller.namespace, caller.service, caller.project),
         hosts=[] if tally.caller == _HIDDEN else sorted(hosts),
         connections=tally.connections,
         refused=sum(tally.reasons.values()),
-        reasons=tally.reasons,
+        reasons=dict(tally.reasons.items()),
         last_seen_ms=tally.last_seen_ms,
         last_refused_ms=tally.last_refused_ms,
     )

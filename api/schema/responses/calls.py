@@ -1,8 +1,26 @@
 """The counts of calls through the container network."""
 
+from typing import Annotated, get_args
+
 import msgspec
 
-from discovery.base.traffic.calls import CallerName, Reason
+from discovery.api.schema.responses.enums import known
+from discovery.base.traffic.calls import Reason
+
+
+class CallerName(msgspec.Struct, frozen=True):
+    """A caller.
+
+    Args:
+        kind: ``service`` for a registered container and for any container of a project; ``container`` for another
+            one; ``host`` for a program on the host; ``hidden`` for a service that the client may not read.
+        project: its Compose project, without the environment.
+    """
+
+    kind: Annotated[str, known("service", "container", "host", "hidden")]
+    namespace: str = ""
+    service: str = ""
+    project: str = ""
 
 
 class CallView(msgspec.Struct):
@@ -26,7 +44,7 @@ class CallView(msgspec.Struct):
     hosts: list[str]
     connections: int
     refused: int
-    reasons: dict[Reason, int]
+    reasons: dict[Annotated[str, known(*get_args(Reason))], int]
     last_seen_ms: int
     last_refused_ms: int
 

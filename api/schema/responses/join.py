@@ -1,8 +1,10 @@
 """What a node tells a host that joins the cluster."""
 
-from typing import Literal
+from typing import Annotated
 
 import msgspec
+
+from discovery.api.schema.responses.enums import known
 
 
 class Certificates(msgspec.Struct):
@@ -51,4 +53,4 @@ class JoinedMember(msgspec.Struct):
     """The role of a node that was added."""
 
     id: str
-    role: Literal["learner", "voter"]
+    role: Annotated[str, known("learner", "voter")]

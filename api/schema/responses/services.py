@@ -1,8 +1,11 @@
 """The response types for namespaces, services and their settings."""
 
+from typing import Annotated, get_args
+
 import msgspec
 from msgspec import UNSET, UnsetType
 
+from discovery.api.schema.responses.enums import known
 from discovery.base.model import ServiceType
 
 
@@ -41,7 +44,7 @@ class PortView(msgspec.Struct, gc=False):
 class SettingsView(msgspec.Struct, gc=False, kw_only=True):
     """The settings of a service. ``split`` has the share of each tag in percent."""
 
-    type: ServiceType
+    type: Annotated[str, known(*get_args(ServiceType))]
     virtual_ips: tuple[str, ...]
     ports: tuple[PortView, ...]
     external_name: str | None

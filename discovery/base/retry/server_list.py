@@ -98,13 +98,13 @@ class Member(Protocol):
         """The URL of its own API."""
 
     @property
-    def external_url(self) -> str:
-        """The external URL in its configuration, or an empty string."""
+    def external_url(self) -> str | None:
+        """The external URL in its configuration, if it has one."""
 
 
 def entries(members: Sequence[Member]) -> list[str]:
     """Return the list that clients learn. It has several external URLs while the nodes change over to a new one."""
-    return _entries([member.http for member in members], [member.external_url for member in members])
+    return _entries([member.http for member in members], [member.external_url or "" for member in members])
 
 
 def entries_of_json(members: Sequence[Mapping[str, Any]]) -> list[str]:

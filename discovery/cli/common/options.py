@@ -20,12 +20,13 @@ from discovery.base.access import host_tokens
 from discovery.base.credentials import client_tls
 from discovery.base.syntax import inputs
 from discovery.base.system import own_address, threads, user_files
-from discovery.cli.common import output
+from discovery.cli.common import decoding, output
 from discovery.cli.common.command import as_usage_error
 from discovery.client import http, profile
 from discovery.client.http import API, TIMEOUT_S, Client, InvalidServer, Response, Unreachable
 from discovery.client.login import Login
 from discovery.client.servers import to_list
+lazy from discovery.api.schema.responses.cluster import Cluster
 lazy from discovery.api.schema.responses.services import Namespaces, Services
 lazy from discovery.client.follower import Follower  # it loads logging
 
@@ -390,34 +391,6 @@ paging = combined(
 )
 
 
-def read(client: Client, path: str, **query: object) -> Any:
-    """Send a GET request, and return the body of the response. If that is an error, print it and exit with 1."""
-    return output.require_success(client.get(http.with_query(path, query))).json()
-
-
-def pages(read_page: Callable[[str | None], Any]) -> Iterator[Any]:
-    """Yield the pages of a list. ``read_page`` takes the parameter ``after``, which is ``None`` for the first."""
-    page = read_page(None)
-    yield page
-    while page.get("next"):
-        page = read_page(page["next"])
-        yield page
-
-
-def read_optional(client: Client, path: str, **query: object) -> Any:
-    """Like :func:`read`, for data that the command can do without. Return ``None`` if the request fails."""
-    try:
-        response = client.get(http.with_query(path, query))
-    except Unreachable:
-        return None
-    return response.json() if response.ok else None
-
-
-def write(client: Client, method: str, path: str, body: object = None) -> Any:
-    """Like :func:`read`, for a write."""
-    return output.require_success(client.write(method, path, body)).json()
-
-
 def get_cluster(client: Client) -> Response:
     """Return the cluster status from a server that knows a leader, or from any server if none does.
 
@@ -434,7 +407,7 @@ def cluster_views(client: Client) -> Iterator[Response]:
     """
     first, *others = client.server_list.configured
     own = _ask_for_cluster(client, first)
-    has_leader = isinstance(own, Response) and own.ok and own.json()["leader"]
+    has_leader = isinstance(own, Response) and own.ok and decoding.decode(own, Cluster).leader
     later = threads.as_completed(functools.partial(_ask_for_cluster, client), () if has_leader else others)
 
     has_yielded = False
@@ -447,7 +420,7 @@ def cluster_views(client: Client) -> Iterator[Response]:
             # A node's 401 says more than the 503 of an edge that cannot verify the token.
             if refusal is None or result.status == HTTPStatus.UNAUTHORIZED:
                 refusal = result
-        elif result.json()["leader"]:
+        elif decoding.decode(result, Cluster).leader:
             yield result
             return
         elif not has_yielded:

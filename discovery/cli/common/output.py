@@ -5,11 +5,10 @@ import json
 import os
 import stat
 import sys
-import types
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from http import HTTPStatus
-from typing import Any, Final, NoReturn, Protocol
+from typing import Final, NoReturn, Protocol
 
 import click
 import msgspec
@@ -130,26 +129,21 @@ def shortened(text: str, chars_max: int) -> str:
     return text if len(text) <= chars_max else f"{text[: chars_max - 1]}…"
 
 
-def instance_name(instance: Named | Mapping[str, Any]) -> str:
+def instance_name(instance: Named) -> str:
     """Format the full name of an instance, which the commands also accept as an argument."""
-    if isinstance(instance, Mapping):
-        return f"{instance['namespace']}/{instance['service']}/{instance['id']}"
     return f"{instance.namespace}/{instance.service}/{instance.id}"
 
 
-def addresses(instance: Addressed | Mapping[str, Any]) -> str:
+def addresses(instance: Addressed) -> str:
     """Format an instance's addresses as ``10.0.0.7``, or ``10.1.0.7@blue`` for an address on a network."""
-    if isinstance(instance, Mapping):
-        instance = types.SimpleNamespace({"networks": None, **instance})
     ips = instance.addresses
     networks = instance.networks or [None] * len(ips)
     return ",".join(ip if network is None else f"{ip}@{network}" for ip, network in zip(ips, networks, strict=False))
 
 
-def ports(ports: Iterable[PortView | Mapping[str, Any]]) -> str:
+def ports(ports: Iterable[PortView]) -> str:
     """Format ports as ``http=8080`` or ``dns=53/udp``."""
-    defaults = {"name": None, "protocol": "tcp"}
-    return ",".join(_port(PortView(**{**defaults, **port}) if isinstance(port, Mapping) else port) for port in ports)
+    return ",".join(map(_port, ports))
 
 
 def _port(port: PortView) -> str:

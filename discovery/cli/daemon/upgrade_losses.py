@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 from urllib.parse import quote
 
 import msgspec
@@ -13,6 +13,9 @@ from discovery.base.text import brief
 from discovery.cli.common.local_client import local_client
 from discovery.client.http import API, Client, Unreachable
 from discovery.supervisor.upgrade_status import Daemon
+lazy from discovery.api.schema.responses.cluster import Cluster
+lazy from discovery.api.schema.responses.events import Events
+lazy from discovery.api.schema.responses.keys import Keys
 
 NAMES_MAX: Final = 10
 _FAILURES: Final = (OSError, ValueError, KeyError, Unreachable, RegistryError, msgspec.MsgspecError)
@@ -65,6 +68,12 @@ class _Instances(msgspec.Struct):
     revision: int
 
 
+class _Session(msgspec.Struct):
+    """A session of the Consul API."""
+
+    id: str = msgspec.field(name="ID")
+
+
 class Baseline:
     """What a host has before its upgrade. The constructor asks the daemon; a failure never prevents the upgrade."""
 
@@ -89,7 +98,7 @@ class Baseline:
             return Losses(unchecked=str(error))
 
     def _read(self, client: Client) -> None:
-        self._name = _get(client, f"{API}cluster")["node"]
+        self._name = _get(client, f"{API}cluster", Cluster).node
         listing = _get(client, f"{API}instances", _Instances)
         self._revision = listing.revision
         own = (each for each in listing.instances if (each.host or each.node) == self._name)
@@ -98,10 +107,10 @@ class Baseline:
         self._sessions = self._read_sessions(client)
 
     def _compare(self, client: Client) -> Losses:
-        if not _get(client, f"{API}cluster")["leader"]:
+        if not _get(client, f"{API}cluster", Cluster).leader:
             raise Unavailable("this host has no contact with a leader")
-        events = _get(client, f"{API}events?since={self._revision}&consistency=strong")["events"]
-        expired = {"{namespace}/{service}/{id}".format(**event) for event in events if event["kind"] == "expired"}
+        events = _get(client, f"{API}events?since={self._revision}&consistency=strong", Events).events
+        expired = {f"{event.namespace}/{event.service}/{event.id}" for event in events if event.kind == "expired"}
         agent_lease = self._read_agent_lease(client)
         return Losses(
             evicted=tuple(sorted(expired & self._instances)),
@@ -110,16 +119,17 @@ class Baseline:
         )
 
     def _read_agent_lease(self, client: Client) -> str | None:
-        items = _get(client, f"{API}kv/{quote(liveness_key(self._name))}?prefix=true")["items"]
-        return items[0]["lease"] if items else None
+        items = _get(client, f"{API}kv/{quote(liveness_key(self._name))}?prefix=true", Keys).items
+        return items[0].lease if items else None
 
     def _read_sessions(self, client: Client) -> set[str]:
         if self._daemon.is_edge and self._agent_lease is None:
             return set()  # an edge that is no agent may redirect this request to a node that refuses it
-        return {session["ID"] for session in _get(client, f"/v1/session/node/{quote(self._name, safe='')}")}
+        sessions = _get(client, f"/v1/session/node/{quote(self._name, safe='')}", list[_Session])
+        return {session.id for session in sessions}
 
 
-def _get(client: Client, path: str, result: Any = Any) -> Any:
+def _get[Body](client: Client, path: str, result: type[Body]) -> Body:
     response = client.get(path)
     if not response.ok:
         raise Unavailable(f"GET {path.partition('?')[0]} returned {response.status}")

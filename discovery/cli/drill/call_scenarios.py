@@ -96,7 +96,7 @@ async def container_death(context: DrillContext) -> None:
 async def _live_agents(context: DrillContext) -> dict[str, str]:
     """Return the address of each live node and edge."""
     agents = await context.target.agents()
-    return {agent["name"]: str(agent["address"]) for agent in agents if agent["status"] == "alive"}
+    return {agent.name: agent.address for agent in agents if agent.status == "alive"}
 
 
 async def _host_address(context: DrillContext, name: str) -> str:

@@ -14,6 +14,9 @@ from collections.abc import AsyncIterator, Collection, Mapping
 from dataclasses import replace
 from typing import Final
 
+from discovery.api.schema.responses.agents import AgentView
+from discovery.api.schema.responses.services import ServiceView
+from discovery.base.reserved_keys.agents import ClusterSettings
 from discovery.base.syntax.inputs import join_host_port
 from discovery.base.system import netlink
 from discovery.cli.drill import provider
@@ -61,15 +64,15 @@ async def _judge_call(endpoint: Endpoint, sent: float, expected: Collection[str]
     return Call(sent, stranger="" if identity in expected else f"{address} answered {identity!r}"), identity
 
 
-async def _balancing_host(target: TargetCluster) -> Mapping[str, str] | None:
+async def _balancing_host(target: TargetCluster) -> AgentView | None:
     """Return the agent of this host if its callers get service addresses by default."""
-    _, settings = await target.request("GET", "/api/v1/settings")
-    if not settings.get("service_addresses"):
+    settings = await target.read("/api/v1/settings", ClusterSettings)
+    if settings is None or not settings.service_addresses:
         return None
     own = {address.ip for address in netlink.addresses()}
     for agent in await target.agents():
-        if agent["address"] in own and (agent.get("network") or {}).get("has_service_addresses"):
-            return {"name": agent["name"], "address": agent["address"]}
+        if agent.address in own and agent.network and agent.network.has_service_addresses:
+            return agent
     return None
 
 
@@ -157,19 +160,19 @@ class CalledService:
             self.seen.address_failure = str(error)
         return victim or next(iter(self._steady))
 
-    async def _service_endpoint(self, agent: Mapping[str, str], port: int) -> Endpoint:
+    async def _service_endpoint(self, agent: AgentView, port: int) -> Endpoint:
         """Give the service an address, and wait until DNS answers with it. Raises ClusterError or OSError."""
         context = self._context
         path = f"/api/v1/namespaces/{NAMESPACE}/services/{self.name}"
         # A service address keeps the port and never leads to loopback, so the steady providers cannot take over.
-        _, port = await self._add_steady(agent["address"], port, {"host": agent["name"]})
+        _, port = await self._add_steady(agent.address, port, {"host": agent.name})
         await context.target.write("PUT", path, {"service_address": True, "min_healthy": 0})
         address = ""
 
         async def is_answered() -> bool:
             nonlocal address
-            _, service = await context.target.request("GET", path)
-            address = str(service.get("address"))
+            service = await context.target.read(path, ServiceView)
+            address = str(service.address if service else None)
             reply = await self._servers[0].query(self._dns_name)
             return reply.addresses == {address}
 

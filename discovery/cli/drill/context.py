@@ -375,7 +375,7 @@ class DrillContext:
                 view = await self.target.cluster_view(node)
                 views.pop(node, None)
                 if view:
-                    views[node] = view["leader"], int(view["term"])
+                    views[node] = view.leader, view.term
                 self._update_leader(list(views.values()))
                 await asyncio.sleep(POLL_INTERVAL_S)
 

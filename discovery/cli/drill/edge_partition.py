@@ -11,7 +11,9 @@ from collections.abc import AsyncIterator, Callable
 from typing import Any, Final
 
 import aiohttp
+import msgspec
 
+from discovery.api.schema.responses.instances import InstanceView
 from discovery.cli.drill.cluster import POLL_TIMEOUT, READ_TIMEOUT, ClusterError, RequestDenied, planned_address
 from discovery.cli.drill.context import POLL_INTERVAL_S, RECOVERY_TIMEOUT_S, DrillContext
 from discovery.cli.drill.expiry_workload import exempt_from_brake
@@ -146,8 +148,12 @@ class _EdgePartition:
             service = {"ID": f"{self._name}-{role}", "Name": self._name, "Address": address, "Check": check}
             await self._edge.call("PUT", "/v1/agent/service/register", service)
             return
-        instance = await self._edge.call("PUT", self._instance_path(role), {"address": address, "ttl": TTL_S})
-        if instance.get("host") != self._edge_name:
+        body = await self._edge.call("PUT", self._instance_path(role), {"address": address, "ttl": TTL_S})
+        try:
+            instance = msgspec.convert(body, InstanceView)
+        except ValueError as error:
+            raise ClusterError(f"cannot decode the response of {self._edge.url}: {error}") from error
+        if instance.host != self._edge_name:
             raise ClusterError(f"the drill is not a local client of {self._edge_name}: run it on that host")
 
     def _latest(self) -> list[frozenset[str]]:
@@ -209,7 +215,7 @@ class _EdgePartition:
 
     async def _agent_status(self) -> str:
         agents = await self._context.target.agents()
-        return next((a["status"] for a in agents if (a["name"], a["role"]) == (self._edge_name, "edge")), "")
+        return next((a.status for a in agents if (a.name, a.role) == (self._edge_name, "edge")), "")
 
     async def _wait_for(self, condition: Callable[[], bool], timeout_s: float, failure: str) -> None:
         if not await poll(condition, timeout_s):

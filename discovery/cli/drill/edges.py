@@ -2,8 +2,11 @@
 
 import asyncio
 import contextlib
-from typing import Any, Final
+from typing import Final
 
+import msgspec
+
+from discovery.api.schema.responses.agents import Agents, AgentView
 from discovery.base.system import dns_probe
 from discovery.base.traffic.name_servers import NameServer
 from discovery.cli.drill.cluster import API_ERRORS, READ_TIMEOUT, ClusterError, TargetCluster, planned_address
@@ -15,12 +18,12 @@ TIMEOUT_S: Final = 2.0
 
 async def find_edges(target: TargetCluster, plan: FaultPlan) -> None:
     """Set ``target.edges`` and ``target.unqueried_edges``. Raises :class:`ClusterError` if the plan is wrong."""
-    agents: list[Any] = []
+    agents: list[AgentView] = []
     with contextlib.suppress(*API_ERRORS):  # not every server lists agents
-        listed = (await target.get(target.urls[0], "/api/v1/agents", READ_TIMEOUT))["agents"]
-        agents = [agent for agent in listed if agent["role"] == "edge" and agent["status"] == "alive"]
+        listed = (await target.get(target.urls[0], "/api/v1/agents", Agents, READ_TIMEOUT)).agents
+        agents = [agent for agent in listed if agent.role == "edge" and agent.status == "alive"]
     configured = [NameServer(name, *planned_address(f"edges.{name}", text)) for name, text in plan.edges.items()]
-    published = sorted(dns_probe.name_servers(agents), key=lambda server: not server.is_local)
+    published = sorted(dns_probe.name_servers(msgspec.to_builtins(agents)), key=lambda server: not server.is_local)
     failures = await asyncio.to_thread(dns_probe.failures, configured + published, TIMEOUT_S)
 
     edges: dict[str, tuple[str, int]] = {}
@@ -32,4 +35,4 @@ async def find_edges(target: TargetCluster, plan: FaultPlan) -> None:
             raise ClusterError(f"cannot query {server.address}: {failures[server]}; correct edges.{server.host}")
         edges[server.host] = server.ip, server.port
     target.edges = edges
-    target.unqueried_edges = [agent["name"] for agent in agents if agent["name"] not in edges]
+    target.unqueried_edges = [agent.name for agent in agents if agent.name not in edges]

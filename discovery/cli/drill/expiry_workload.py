@@ -12,7 +12,10 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 import aiohttp
+import msgspec
 
+from discovery.api.schema.responses.leases import Heartbeats
+from discovery.api.schema.responses.services import Services, ServiceView
 from discovery.base.model import DEFAULTS_SERVICE
 from discovery.cli.drill.cluster import PAGE_SIZE, ClusterError, RequestDenied, TargetCluster
 from discovery.cli.drill.dns_client import AnswerCount, DnsClient, dns_client
@@ -135,7 +138,7 @@ class ExpiringGroup:
             try:
                 async with session.post(f"{url}/api/v1/heartbeats", json=body) as response:
                     if response.status == 200:
-                        return bool((await response.json())["renewed"] == len(numbers))
+                        return msgspec.json.decode(await response.read(), type=Heartbeats).renewed == len(numbers)
             except aiohttp.ClientError, TimeoutError, OSError:
                 continue
         return False
@@ -206,10 +209,10 @@ async def exempt_from_brake(target: TargetCluster, namespace: str, services: Ite
     them as evicted late.
     """
     try:
-        _, defaults = await target.request("GET", _DEFAULTS_PATH)
+        defaults = await target.read(_DEFAULTS_PATH, ServiceView)
     except RequestDenied:
         return
-    if not defaults.get("min_healthy"):
+    if defaults is None or not defaults.min_healthy:
         return
     try:
         for service in services:
@@ -225,10 +228,9 @@ async def remove_brake_exemptions(target: TargetCluster, namespace: str) -> None
     """
     path = f"/api/v1/namespaces/{namespace}/services"
     with contextlib.suppress(ClusterError):
-        _, page = await target.request("GET", f"{path}?consistency=strong&limit={PAGE_SIZE}")
-        services = page.get("services")
-        for service in services if isinstance(services, list) else ():
-            if service["name"].startswith(SERVICE_PREFIX) and not service["instances"]:
-                await target.request("DELETE", f"{path}/{service['name']}")
-                if service["name"].startswith(CALLED_PREFIX):
-                    await target.request("DELETE", f"{path}/{service['name']}/address")
+        page = await target.read(f"{path}?consistency=strong&limit={PAGE_SIZE}", Services)
+        for service in page.services if page else ():
+            if service.name.startswith(SERVICE_PREFIX) and not service.instances:
+                await target.request("DELETE", f"{path}/{service.name}")
+                if service.name.startswith(CALLED_PREFIX):
+                    await target.request("DELETE", f"{path}/{service.name}/address")

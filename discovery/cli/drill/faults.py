@@ -9,11 +9,12 @@ import contextlib
 import os
 import shlex
 import signal
-from collections.abc import Awaitable, Iterable, Mapping
-from typing import Any, Final, Protocol
+from collections.abc import Awaitable, Iterable
+from typing import Final, Protocol
 
 import aiohttp
 
+from discovery.api.schema.responses.cluster import Cluster, Member
 from discovery.cli.drill.cluster import POLL_S, POLL_TIMEOUT, TargetCluster
 from discovery.cli.drill.plan import FaultPlan
 from discovery.cli.drill.workload import running
@@ -119,7 +120,7 @@ class Fault:
         """The observations that contradict the fault."""
         return ", ".join(self._unconfirmed.values())
 
-    def observe(self, observer: str, view: Mapping[str, Any] | None) -> None:
+    def observe(self, observer: str, view: Cluster | None) -> None:
         """Record a node's response to ``GET /api/v1/cluster``; ``None`` means no response.
 
         A confirmation is final, because a service manager may restart a killed node at once.
@@ -129,18 +130,18 @@ class Fault:
             if not self._unconfirmed[observer]:
                 del self._unconfirmed[observer]
 
-    def _unconfirmed_reason(self, observer: str, view: Mapping[str, Any] | None) -> str:
+    def _unconfirmed_reason(self, observer: str, view: Cluster | None) -> str:
         if observer == self.node:
             return "" if view is None else f"{observer} still responds to HTTP requests"
         if view is None:
             return f"{observer} does not respond"
-        connected = any(member["id"] == self.node and _in_contact(member) for member in view["members"])
+        connected = any(member.id == self.node and _in_contact(member) for member in view.members)
         return f"{observer} is still in contact with {self.node}" if connected else ""
 
 
-def _in_contact(member: Mapping[str, Any]) -> bool:
-    silence_ms = member["last_contact_ms"]
-    return bool(member["alive"] and silence_ms is not None and silence_ms < SILENCE_MS)
+def _in_contact(member: Member) -> bool:
+    silence_ms = member.last_contact_ms
+    return member.alive and silence_ms is not None and silence_ms < SILENCE_MS
 
 
 async def confirm(

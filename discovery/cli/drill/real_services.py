@@ -13,6 +13,8 @@ from typing import Any, Final
 import aiohttp
 import msgspec
 
+from discovery.api.schema.responses.watch import WatchLine
+from discovery.api.schema.responses.whoami import Whoami
 from discovery.cli.drill.cluster import API_ERRORS, READ_TIMEOUT, TargetCluster
 from discovery.cli.drill.report.impact import AtRisk, InstanceHistory, Resource
 from discovery.cli.drill.workload import poll
@@ -41,8 +43,8 @@ class RealServices:
         """Read the current instances and sessions."""
         url = self._target.urls[0]
         with contextlib.suppress(*API_ERRORS):  # not every server has this route
-            identity = await self._target.get(url, "/api/v1/whoami", READ_TIMEOUT)
-            if "read" not in identity["everywhere"]:
+            identity = await self._target.get(url, "/api/v1/whoami", Whoami, READ_TIMEOUT)
+            if "read" not in identity.everywhere:
                 self.unknown["permission"] = (
                     "the token cannot see all real instances and sessions: give it the rule `read`"
                 )
@@ -58,7 +60,7 @@ class RealServices:
         errors = []
         for url in self._target.urls:
             try:
-                listed = await self._target.get(url, "/v1/session/list?consistent", READ_TIMEOUT)
+                listed = await self._target.get(url, "/v1/session/list?consistent", list[dict[str, Any]], READ_TIMEOUT)
             except API_ERRORS as error:
                 errors.append(error)
                 continue
@@ -81,14 +83,14 @@ class RealServices:
         state = []
         async with contextlib.aclosing(self._watch(url, "")) as changes:
             async for change in changes:
-                if change["kind"] == "synced":
-                    self._revision = change["revision"]
+                if change.kind == "synced":
+                    self._revision = change.revision
                     break
                 state.append(change)
             else:
                 raise ValueError(f"{url} ended the watch")
         # The settings of a service decide which of its instances are in DNS, so they come first.
-        for change in sorted(state, key=lambda change: change.get("resource") != "service"):
+        for change in sorted(state, key=lambda change: change.resource != "service"):
             self.history.observe(change, time.monotonic())
 
     async def _follow(self, url: str) -> None:
@@ -97,8 +99,8 @@ class RealServices:
             try:
                 async for change in self._watch(url, f"?since={since}"):
                     self.history.observe(change, time.monotonic())
-                    if not change.get("more"):
-                        self._revision = max(self._revision or 0, change["revision"])
+                    if not change.more:
+                        self._revision = max(self._revision or 0, change.revision)
             except aiohttp.ClientResponseError as error:
                 is_refused = error.status in (401, 403, 410)
                 has_any_watch_advanced = since != self._revision
@@ -108,7 +110,7 @@ class RealServices:
                 pass  # the other nodes report the changes meanwhile
             await asyncio.sleep(RECONNECT_S)
 
-    async def _watch(self, url: str, query: str) -> AsyncGenerator[Any]:
+    async def _watch(self, url: str, query: str) -> AsyncGenerator[WatchLine]:
         async with self._target.http.get(
             f"{url}/api/v1/watch{query}",
             headers={"X-Registry-View": "off"},
@@ -117,7 +119,7 @@ class RealServices:
             raise_for_status=True,
         ) as response:
             async for line in response.content:
-                yield msgspec.json.decode(line)
+                yield msgspec.json.decode(line, type=WatchLine)
 
     def _note_failure(self, subject: str, error: Exception) -> None:
         if "permission" not in self.unknown:  # otherwise the cause is already reported

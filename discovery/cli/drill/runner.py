@@ -17,6 +17,8 @@ from typing import Any, Final
 import aiohttp
 
 from discovery import __version__
+from discovery.api.schema.responses.keys import Deleted
+from discovery.api.schema.responses.leases import Granted
 from discovery.base.limits import DELETIONS_PER_COMMAND_MAX
 from discovery.cli.drill import sandbox
 from discovery.cli.drill.cluster import (
@@ -325,10 +327,10 @@ async def _drill_lock(target: TargetCluster, run_id: str, progress: Callable[[st
     Raises:
         ClusterError: another drill holds the lock.
     """
-    _, granted = await target.request("POST", "/api/v1/leases", {"ttl": LOCK_TTL_S})
-    lease = granted.get("id")
-    status, _ = await target.request("PUT", f"/api/v1/kv/{LOCK_KEY}?lease={lease}&if_revision=0", data=run_id.encode())
-    if status >= 300:
+    granted = (await target.request("POST", "/api/v1/leases", {"ttl": LOCK_TTL_S})).decode(Granted)
+    lease = granted.id if granted else None
+    reply = await target.request("PUT", f"/api/v1/kv/{LOCK_KEY}?lease={lease}&if_revision=0", data=run_id.encode())
+    if reply.status >= 300:
         await target.request("DELETE", f"/api/v1/leases/{lease}")
         raise ClusterError(f"another drill is running; if it was killed, its lock expires within {LOCK_TTL_S} s")
     renewal = asyncio.create_task(_renew_lock(target, f"/api/v1/leases/{lease}"))
@@ -359,7 +361,8 @@ async def _remove_writes(target: TargetCluster, progress: Callable[[str], None])
     path = f"/api/v1/kv/{KEY_PREFIX}/?prefix=true"
     more = True
     while more:
-        status, body = await target.request("DELETE", f"{path}&limit={DELETIONS_PER_COMMAND_MAX}")
-        if status >= 300:
-            progress(f"FAILED to delete the keys under {KEY_PREFIX}/; do it manually: {body.get('detail') or status}")
-        more = status < 300 and bool(body.get("more"))
+        reply = await target.request("DELETE", f"{path}&limit={DELETIONS_PER_COMMAND_MAX}")
+        if reply.status >= 300:
+            progress(f"FAILED to delete the keys under {KEY_PREFIX}/; do it manually: {reply.detail}")
+        deleted = reply.decode(Deleted)
+        more = bool(deleted and deleted.more)

@@ -14,6 +14,7 @@ from typing import Final
 
 import msgspec
 
+from discovery.api.schema.responses.agents import Agents
 from discovery.cli.drill.cluster import API_ERRORS, ClusterError, discover_cluster
 from discovery.cli.drill.context import NAMESPACE, RECOVERY_TIMEOUT_S
 from discovery.cli.drill.plan import Container, FaultPlan, HostLossTarget
@@ -79,7 +80,7 @@ async def _is_ready(agents: int) -> bool:
     async with session() as http:
         try:
             target = await discover_cluster(http, [URL], FaultPlan())
-            listed = (await target.get(URL, "/api/v1/agents"))["agents"]
+            listed = (await target.get(URL, "/api/v1/agents", Agents)).agents
         except (ClusterError, *API_ERRORS):
             return False
         return len(listed) == agents and not await target.problems()

@@ -17,6 +17,8 @@ from typing import Final
 import aiohttp
 import msgspec
 
+from discovery.api.schema.responses.instances import Instances
+from discovery.api.schema.responses.leases import Granted
 from discovery.base.system.process import raise_file_limit
 from discovery.cli.drill.cluster import READ_TIMEOUT, ClusterError, TargetCluster
 from discovery.cli.drill.report.observations import ReadCounts
@@ -46,7 +48,8 @@ class LargeService:
     @contextlib.asynccontextmanager
     async def registered(self) -> AsyncIterator[None]:
         """Keep the instances registered for the duration of the block. Raises :class:`ClusterError`."""
-        self._lease = str((await self._target.write("POST", "/api/v1/leases", {"ttl": LEASE_TTL_S}))["id"])
+        granted = (await self._target.write("POST", "/api/v1/leases", {"ttl": LEASE_TTL_S})).decode(Granted)
+        self._lease = granted.id if granted else ""
         try:
             for first in range(0, self._size, REGISTRATION_BATCH):
                 await asyncio.gather(*map(self._register, range(first, min(first + REGISTRATION_BATCH, self._size))))
@@ -79,10 +82,11 @@ class LargeService:
 
     async def _check_listed(self, url: str) -> None:
         try:
-            native = (await self._target.get(url, f"{self._native_path}?consistency=strong", READ_TIMEOUT))["instances"]
-            consul = await self._target.get(url, self._consul_path, READ_TIMEOUT)
+            page = await self._target.get(url, f"{self._native_path}?consistency=strong", Instances, READ_TIMEOUT)
+            consul = await self._target.get(url, self._consul_path, list[object], READ_TIMEOUT)
         except ValueError as error:
             raise ClusterError(f"cannot list the service for the read storm at {url}: {error}") from error
+        native = page.instances
         if not len(native) == len(consul) == self._size:
             raise ClusterError(
                 f"of {self._size} registered instances, {url} lists {len(native)} through /api/v1 and {len(consul)} "

@@ -4,11 +4,11 @@ The rules are in :mod:`discovery.base.traffic.balancing`.
 """
 
 from collections.abc import Iterator
-from typing import Final
+from typing import Final, get_args
 
 from discovery.api.schema.responses.instances import InstanceView
 from discovery.api.schema.responses.services import ServiceView
-from discovery.base.model import Service
+from discovery.base.model import Service, ServiceType
 from discovery.base.text import brief
 from discovery.base.traffic import balancing, container_meta
 from discovery.base.traffic.reach import CLUSTER_ADDRESS
@@ -85,7 +85,9 @@ def _obstacle(facts: Facts, view: ServiceView) -> str | None:
     """Return why DNS answers with no service address. The leader records that only for a service that has one."""
     if view.address:
         return view.address_obstacle
-    settings = Service(view.namespace, view.name, view.type, service_address=view.service_address)
+    types: tuple[ServiceType, ...] = get_args(ServiceType)
+    kind = next((each for each in types if each == view.type), types[0])  # a newer server may have more
+    settings = Service(view.namespace, view.name, kind, service_address=view.service_address)
     if reason := balancing.setting_obstacle(settings.namespace, settings, facts.has_service_addresses):
         return reason
     if _lacks_overlay(facts):  # otherwise, each container would be blamed for its missing cluster address

@@ -9,11 +9,13 @@ import time
 from collections.abc import Callable, Collection, Mapping
 from ipaddress import ip_address
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 from urllib.parse import urlsplit
 
 import msgspec
 
+from discovery.api.schema.responses.cluster import Member
+from discovery.api.schema.responses.instances import Instances
 from discovery.base.access import join_token
 from discovery.base.config.addresses import is_wildcard, parse_ip
 from discovery.base.config.loader import load
@@ -21,12 +23,13 @@ from discovery.base.config.schema import Config
 from discovery.base.syntax import inputs
 from discovery.base.system import host, own_address, user_files
 from discovery.base.text import printable
+from discovery.cli.common import decoding, output
 from discovery.cli.common.progress import Progress
 from discovery.cli.setup import configuration, overlay_runner, preflight, remote, runners, steps
 from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.layout import Layout, rewrite
 from discovery.cli.setup.local import PROBE_TIMEOUT_S, LocalDaemon
-from discovery.client.http import Client, Unreachable, path, with_query
+from discovery.client.http import Client, Unreachable, path
 from discovery.client.problem import format_problem
 from discovery.cluster.raft.protocol.identity import Identity
 from discovery.containers.network.model import plan
@@ -110,23 +113,25 @@ def _instances_at(daemon: LocalDaemon, addresses: Collection[str]) -> dict[str, 
     Leave out mirrored instances, the nodes' own, and those of other hosts, which may have got the address since.
     """
     found: dict[str, str] = {}
-    page: dict[str, Any] = {"next": ""}
+    after = None
+    own = daemon.config.id
     host = min(addresses) if len(addresses) == 1 else None  # the filter takes one address
-    with daemon.client() as client, contextlib.suppress(Unreachable):
-        while "next" in page:
-            query = {"host": host, "limit": 1000, "after": page["next"] or None, "consistency": "strong"}
-            response = client.get(with_query(path("instances"), query))
-            if not response.ok:
-                break
-            page = response.json()
+    with daemon.client() as client:
+        while True:
+            query = {"host": host, "limit": 1000, "after": after, "consistency": "strong"}
+            page = decoding.read_optional(client, path("instances"), Instances, **query)
+            if page is None:
+                return None
             found |= {
-                "{namespace}/{service}/{id}".format_map(each): address
-                for each in page.get("instances", ())
-                if "mirror" not in each and each["namespace"] != "system"
-                for address in each["addresses"]
-                if address in addresses and each.get("host", daemon.config.id) == daemon.config.id
+                output.instance_name(each): address
+                for each in page.instances
+                if not each.mirror and each.namespace != "system"
+                for address in each.addresses
+                if address in addresses and (each.host or own) == own
             }
-    return None if "next" in page else found
+            if not page.next:
+                return found
+            after = page.next
 
 
 def _current_address(config: Config) -> str:
@@ -221,7 +226,7 @@ def _update_member(daemon: LocalDaemon, peers: Mapping[str, str]) -> None:
     reasons = {}
     body = {"raft": config.raft.advertise or config.raft.listen, "http": config.http.advertise}
     context = remote.trusting(user_files.read_pem(daemon.layout.client_ca))
-    urls = [_url(config, member, peers) for member in daemon.members() if member["id"] != config.id]
+    urls = [_url(config, member, peers) for member in daemon.members() if member.id != config.id]
 
     def is_stored_by(url: str, client: Client) -> bool:
         with client:
@@ -246,9 +251,9 @@ def _update_member(daemon: LocalDaemon, peers: Mapping[str, str]) -> None:
         )
 
 
-def _url(config: Config, member: Mapping[str, str], peers: Mapping[str, str]) -> str:
+def _url(config: Config, member: Member, peers: Mapping[str, str]) -> str:
     """Return the URL of another member. If none is stored, it is assumed to have this node's port."""
-    port = urlsplit(member["http"]).port or inputs.host_port(config.http.listen[0])[1]
-    if member["http"] and member["id"] not in peers:
-        return member["http"]
-    return f"https://{inputs.join_host_port(peers.get(member['id']) or inputs.host_port(member['raft'])[0], port)}"
+    port = urlsplit(member.http).port or inputs.host_port(config.http.listen[0])[1]
+    if member.http and member.id not in peers:
+        return member.http
+    return f"https://{inputs.join_host_port(peers.get(member.id) or inputs.host_port(member.raft)[0], port)}"

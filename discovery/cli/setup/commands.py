@@ -21,7 +21,7 @@ from discovery.base.reserved_keys.agents import LOCALITY_RULE, is_locality
 from discovery.base.syntax import inputs
 from discovery.base.system import own_address, user_files
 from discovery.base.text import brief
-from discovery.cli.common import options, output
+from discovery.cli.common import decoding, options, output
 from discovery.cli.common.command import CONNECTION_SECTION, Command, as_usage_error
 from discovery.cli.common.progress import Progress
 from discovery.cli.setup import join_tokens, preflight
@@ -30,6 +30,7 @@ from discovery.cli.setup.layout import Layout, default_layout
 from discovery.cli.setup.resolver import decision as resolver_decision
 from discovery.client import profile
 from discovery.client.http import API, Client, Unreachable
+lazy from discovery.api.schema.responses.tokens import Tokens
 lazy from discovery.base.config.addresses import external_url, is_engine_url
 lazy from discovery.base.config.spelling import engine_url
 lazy from discovery.cli.setup import address, containers, engine_setting, overlay, runners, saved_ca, steps
@@ -338,8 +339,8 @@ def _backup_advice(layout: Layout) -> str:
 
 def _restored_tokens(client: Client, node: str) -> list[str]:
     """Return the names of a rebuilt cluster's tokens, except those that ``init`` creates."""
-    tokens = output.require_success(client.get(f"{API}tokens?limit={limits.TOKENS_MAX}")).json()["tokens"]
-    names = (token["name"] for token in tokens if not join_token.is_join_token(token["allow"]))
+    tokens = decoding.read(client, f"{API}tokens", Tokens, limit=limits.TOKENS_MAX).tokens
+    names = (token.name for token in tokens if not join_token.is_join_token(token.allow))
     return [name for name in names if name != host_tokens.of_node(node)]
 
 

@@ -19,8 +19,11 @@ from discovery.base.errors import InvalidInput
 from discovery.base.reserved_keys import overlay_blocks
 from discovery.base.retry import server_list
 from discovery.base.system import user_files
-from discovery.cli.common import options, output
+from discovery.cli.common import decoding, output
 from discovery.client.http import API, Client
+lazy from discovery.api.schema.responses.cluster import Cluster
+lazy from discovery.api.schema.responses.join import Certificates
+lazy from discovery.api.schema.responses.tokens import NewToken
 
 NETWORK_FLAG: Final = "--container-network"
 DEFAULT_TTL_S: Final = 24 * 3600.0
@@ -36,11 +39,11 @@ def invitation(node: Client) -> JoinToken:
 
     It names the external URL and the voters, live ones first.
     """
-    members = output.require_success(node.get(f"{API}cluster")).json()["members"]
-    ca = output.require_success(node.get(f"{API}join/ca")).json()["ca"]
-    voters = [member for member in members if member["role"] != "learner" and member["http"]]
-    servers = tuple(member["http"] for member in sorted(voters, key=lambda member: not member["alive"]))
-    external = next(iter(server_list.external_urls(server_list.entries_of_json(voters))), "")
+    members = decoding.read(node, f"{API}cluster", Cluster).members
+    ca = decoding.read(node, f"{API}join/ca", Certificates).ca
+    voters = [member for member in members if member.role != "learner" and member.http]
+    servers = tuple(member.http for member in sorted(voters, key=lambda member: not member.alive))
+    external = next(iter(server_list.external_urls(server_list.entries(voters))), "")
     if external:
         servers = (external, *servers)
     return JoinToken(join_token.LOGIN, servers, join_token.fingerprint(ca), "", external=external)
@@ -89,7 +92,7 @@ def create(node: Client, role: Role, ttl_s: float, label: str = "", containers: 
     expires = int(time.time() + ttl_s)
     not_applied = frozenset({HTTPStatus.SERVICE_UNAVAILABLE})
     response = node.send("POST", f"{API}tokens", json.dumps(body).encode(), failover_on=not_applied)
-    secret = output.require_success(response).json()["token"]
+    secret = decoding.decode(output.require_success(response), NewToken).token
     token = msgspec.structs.replace(cluster, role=role, secret=secret, expires=expires, containers=bool(containers))
     if role == "node":  # a node must reach the members themselves
         members = tuple(server for server in token.servers if server != token.external)
@@ -99,23 +102,23 @@ def create(node: Client, role: Role, ttl_s: float, label: str = "", containers: 
 
 def uses_systemd(node: Client) -> bool:
     """Return whether a server runs as a unit, so that new hosts should too. Raises Unreachable, or exits."""
-    return bool(output.require_success(node.get(f"{API}cluster")).json().get("systemd"))
+    return decoding.read(node, f"{API}cluster", Cluster).systemd
 
 
 def environments(node: Client) -> list[str]:
     """Return those of the hosts with the container network, where "" is none. Raises Unreachable, or exits."""
-    hosts = options.read(node, f"{API}overlay").get("hosts", ())
-    return sorted({host["environment"] for host in hosts})
+    hosts = decoding.read(node, f"{API}overlay", overlay_blocks.OverlayHosts).hosts
+    return sorted({host.environment for host in hosts})
 
 
 def overlay_flags(node: Client, environment: str | None = None) -> list[str]:
     """Return the options that give a new host the container network of the others. Raises Unreachable, or exits."""
-    overlay = options.read(node, f"{API}overlay")
-    if not overlay.get("hosts"):
+    overlay = decoding.read(node, f"{API}overlay", overlay_blocks.OverlayHosts)
+    if not overlay.hosts:
         return []
     flags = [NETWORK_FLAG]
-    if overlay["range"] != overlay_blocks.DEFAULT_RANGE:
-        flags.append(f"--overlay={overlay['range']}")
+    if overlay.range != overlay_blocks.DEFAULT_RANGE:
+        flags.append(f"--overlay={overlay.range}")
     if environment:
         flags.append(f"--environment={environment}")
     return flags

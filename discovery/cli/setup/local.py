@@ -5,10 +5,13 @@ import json
 import os
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
+from discovery.api.schema.responses.agents import Agents, AgentView
+from discovery.api.schema.responses.cluster import Cluster, Member
+from discovery.api.schema.responses.tokens import NewToken
 from discovery.base.access import host_tokens, trust
 from discovery.base.access.join_token import JoinToken
 from discovery.base.conditions import Condition
@@ -125,35 +128,45 @@ class LocalDaemon:
             message += f": {cause}"
         return self.runner.failure(message)
 
-    def read(self, route: str) -> dict[str, Any]:
-        """Return the daemon's response to a GET, which is empty if the request fails."""
-        return dict(json.loads(self._get(f"{API}{route}") or "{}"))
+    def read[Body](self, route: str, type: type[Body]) -> Body | None:
+        """Return the daemon's response to a GET, or ``None`` if the request fails."""
+        body = self._get(f"{API}{route}")
+        return self._decode(body, type) if body else None
+
+    def _decode[Body](self, body: bytes, type: type[Body]) -> Body:
+        try:
+            return msgspec.json.decode(body, type=type)
+        except ValueError as error:
+            raise SetupError(f"cannot decode the response of {self.config.id}: {error}") from error
 
     def votes(self) -> bool:
         """Return whether the node is a voter and knows a leader."""
-        cluster = self.read("cluster")
-        roles = {member["id"]: member["role"] for member in cluster.get("members", ())}
-        return bool(cluster.get("leader")) and roles.get(self.config.id, "learner") != "learner"
+        cluster = self.read("cluster", Cluster)
+        if cluster is None or not cluster.leader:
+            return False
+        return any(member.id == self.config.id and member.role != "learner" for member in cluster.members)
 
-    def members(self) -> list[dict[str, Any]]:
+    def members(self) -> list[Member]:
         """Return the members that the daemon knows."""
-        return list(self.read("cluster").get("members", ()))
+        cluster = self.read("cluster", Cluster)
+        return cluster.members if cluster else []
 
-    def agents(self) -> list[dict[str, Any]]:
+    def agents(self) -> list[AgentView]:
         """Return the nodes and edges that the daemon knows."""
-        return list(self.read("agents").get("agents", ()))
+        listed = self.read("agents", Agents)
+        return listed.agents if listed else []
 
     def external_urls(self) -> list[str]:
         """Return the external URLs if this is an edge that follows no member. Otherwise return none."""
-        entries = server_list.entries_of_json(self.members())
+        entries = server_list.entries(self.members())
         if not self.is_edge or any(url in entries for url in self.config.edge.follow):
             return []
         return server_list.external_urls(entries)
 
     def conditions(self) -> list[Condition] | None:
         """Return the conditions of this host, or ``None`` if the daemon does not report them."""
-        raised = self.read("cluster").get("conditions")
-        return None if raised is None else msgspec.convert(raised, list[Condition])
+        cluster = self.read("cluster", Cluster)
+        return cluster.conditions if cluster else None
 
     def address(self) -> str:
         """Return the address that the running daemon advertises, or an empty string."""
@@ -175,7 +188,7 @@ class LocalDaemon:
             response = client.send("POST", f"{API}tokens", json.dumps({"name": name, "allow": ["operate"]}).encode())
         if not response.ok:
             raise SetupError(f"cannot create the token {name}: {format_problem(response)}", "run this command again")
-        token = response.json()["token"] + "\n"
+        token = self._decode(response.body, NewToken).token + "\n"
         make_way(self.token_file)
         write(self.token_file, token, PRIVATE)
 
@@ -207,7 +220,7 @@ class LocalDaemon:
             previous = None
         if previous is None or previous.ca_file != self.layout.client_ca:
             make_way(file)
-            others = self.external_urls() or [member["http"] for member in self.members() if member["http"]]
+            others = self.external_urls() or [member.http for member in self.members() if member.http]
             servers = [self.url, *others]
         elif server_url(self.url) in previous.servers and previous.token_file and previous.token_file.exists():
             return file

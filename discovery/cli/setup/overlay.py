@@ -4,31 +4,33 @@ import asyncio
 import contextlib
 import dataclasses
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
-from discovery.api.schema.responses.agents import AgentView
+from discovery.api.schema.responses.agents import Agents
+from discovery.api.schema.responses.whoami import Whoami
 from discovery.base.access import acl, host_tokens
 from discovery.base.conditions import Condition
 from discovery.base.config.loader import load
 from discovery.base.config.schema import Containers
 from discovery.base.naming import environments
 from discovery.base.reserved_keys import overlay_blocks
+from discovery.base.reserved_keys.agents import ClusterSettings
 from discovery.base.reserved_keys.overlay_blocks import OverlayHost, OverlayHosts
 from discovery.base.system import host as this_host
 from discovery.base.system.state_file import StateFile
 from discovery.base.traffic import nat
-from discovery.cli.common import output
+from discovery.cli.common import decoding, output
 from discovery.cli.common.progress import Progress
 from discovery.cli.explain.obstacles import Fleet
 from discovery.cli.setup import adoption, containers, engine_survey, overlay_runner, preflight, runners
 from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.layout import Layout
 from discovery.cli.setup.local import LocalDaemon, set_options
-from discovery.client.http import Client, path, with_query
+from discovery.client.http import Client, path
 from discovery.containers.model import overlay_files
 from discovery.containers.model.overlay_files import InstalledNetwork
 from discovery.containers.model.selection import Sources
@@ -87,16 +89,16 @@ def check(wanted: OverlayOptions, address: str, is_new_host: bool = False) -> No
         raise _error(obstacle)
 
 
-def _translated_source(listed: Mapping[str, Any]) -> str:
+def _translated_source(listed: Agents) -> str:
     """Return the address at which a node has seen this host ask for the agents, if that is not one of this host."""
-    source = str(listed.get("seen_from", ""))
+    source = listed.seen_from
     return source if plan.is_routable(source) and not this_host.has_address(source) else ""
 
 
-def check_new_node(listed: Mapping[str, Any], address: str) -> None:
+def check_new_node(listed: Agents, address: str) -> None:
     """Raise SetupError if this host is behind NAT, given a node's list of agents. A voter is hard to take back."""
     if source := _translated_source(listed):
-        message = f"this host {nat.describe(listed['node'], source, address)}"
+        message = f"this host {nat.describe(listed.node, source, address)}"
         raise SetupError(message, f"nothing has changed; {nat.REMEDY}")
 
 
@@ -104,16 +106,18 @@ def behind_nat(daemon: LocalDaemon) -> Condition | None:
     """Return the condition of an edge whose tunnel fails because of NAT. The cluster raises it only later."""
     if not (daemon.is_edge and daemon.config.containers.overlay):
         return None
-    listed = daemon.read("agents")
+    listed = daemon.read("agents", Agents)
+    if listed is None:
+        return None
     source = _translated_source(listed)
     if not source:
         return None
-    hosts = msgspec.convert(daemon.read("overlay"), OverlayHosts).hosts
+    hosts = _overlay_hosts(daemon)
     peers = [host for host in hosts if host.alive and host.name != daemon.config.id]
-    peers.sort(key=lambda peer: peer.name != listed["node"])
+    peers.sort(key=lambda peer: peer.name != listed.node)
     with contextlib.suppress(probes.NotPermitted):
         silent = asyncio.run(_silent(peers[:PROBED_PEERS_MAX]))
-        return nat.condition(listed["node"], source, daemon.address(), {peer.name: peer.address for peer in silent})
+        return nat.condition(listed.node, source, daemon.address(), {peer.name: peer.address for peer in silent})
     return None
 
 
@@ -197,7 +201,8 @@ def approve(
         check_bridges(client, daemon.config.id, cidr)
 
     if rules is None:
-        rules = daemon.read("whoami").get("allow", ())
+        identity = daemon.read("whoami", Whoami)
+        rules = identity.allow if identity else ()
     check_rules(rules, environment, current.environment)
     changed = msgspec.structs.replace(current, engines=all_engines, private_projects=True, environment=environment)
     if lines := _effects(daemon, current, changed, cluster):
@@ -206,8 +211,17 @@ def approve(
 
 
 def _read_overlay(client: Client, cidr: str | None = None) -> OverlayHosts:
-    response = client.get(with_query(path("overlay"), {"range": cidr}))
-    return msgspec.convert(output.require_success(response).json(), OverlayHosts)
+    return decoding.read(client, path("overlay"), OverlayHosts, range=cidr)
+
+
+def _overlay_hosts(daemon: LocalDaemon) -> Sequence[OverlayHost]:
+    overlay = daemon.read("overlay", OverlayHosts)
+    return overlay.hosts if overlay else ()
+
+
+def _has_service_addresses(daemon: LocalDaemon) -> bool:
+    settings = daemon.read("settings", ClusterSettings)
+    return settings is not None and settings.service_addresses
 
 
 def _effects(daemon: LocalDaemon, current: Containers, changed: Containers, cluster: OverlayHosts) -> list[str]:
@@ -220,9 +234,8 @@ def _effects(daemon: LocalDaemon, current: Containers, changed: Containers, clus
         running += engine_survey.running(url, reads_variables=before.registrator)
     lines = adoption.effects(running, before, after, cluster.openings)
     has_only_tracked = current.engines and not current.private_projects
-    if has_only_tracked and running and daemon.read("settings").get("service_addresses"):
-        agents = msgspec.convert(daemon.agents(), list[AgentView])
-        others = Fleet(agent for agent in agents if agent.name != daemon.config.id)
+    if has_only_tracked and running and _has_service_addresses(daemon):
+        others = Fleet(agent for agent in daemon.agents() if agent.name != daemon.config.id)
         lines += adoption.of_service_addresses(others.only_tracking())
     return lines
 
@@ -270,7 +283,7 @@ def summary(daemon: LocalDaemon) -> str:
         need = unmet_need(settings.engines, daemon.address())
         remedy = f"The network needs {need}." if need else "To add the network, run `discovery overlay add`."
         return f"{_WITHOUT_NETWORK} {remedy}"
-    hosts = msgspec.convert(daemon.read("overlay"), OverlayHosts).hosts
+    hosts = _overlay_hosts(daemon)
     own = next((host for host in hosts if host.name == daemon.config.id), None)
     if own is None:
         return ""
@@ -289,7 +302,7 @@ def summary(daemon: LocalDaemon) -> str:
             f"this host has no environment, so it reaches no container of {' or '.join(sorted(others))}; "
             "to give it one, run `discovery overlay add --environment NAME`"
         )
-    if not daemon.read("settings").get("service_addresses"):
+    if not _has_service_addresses(daemon):
         lines.append(_ADDRESSES_OFF)
     if not overlay_runner.DROP_IN.exists():
         lines.append("\nWithout --systemd, nothing restarts the network. After a reboot, run `discovery overlay add`.")

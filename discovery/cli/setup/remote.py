@@ -9,11 +9,14 @@ import ssl
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from http import HTTPStatus
-from typing import Any, Final
+from typing import Final
 from urllib.parse import urlsplit
 
 import msgspec
 
+from discovery.api.schema.responses import cluster as cluster_status
+from discovery.api.schema.responses.join import Certificates, JoinedMember
+from discovery.api.schema.responses.problems import ProblemView
 from discovery.base.access import join_token, trust
 from discovery.base.access.join_token import JoinToken
 from discovery.base.credentials import client_tls
@@ -42,12 +45,12 @@ def trusting(ca: str) -> ssl.SSLContext:
 def fetch_pinned_ca(token: JoinToken) -> tuple[str, str]:
     """Return the CA certificate that the token pins, and the server that provided it. No secret is sent."""
     # A rotation revokes join tokens, but not login tokens. A former CA verifies the server through link certificates.
-    fields = ("trusted", "former") if token.role == join_token.LOGIN else ("trusted",)
+    with_former = token.role == join_token.LOGIN
     reasons = []
     filtered = []
     for server in _candidates(token):
         try:
-            offered = _download_ca(server, client_tls.unverified_context(), fields)
+            offered = _download_ca(server, client_tls.unverified_context(), with_former=with_former)
             ca = join_token.pinned_authority(offered, token.fingerprint, token.noun)
             _download_ca(server, trusting(ca))  # anyone can send the CA certificate, because it is public
             return ca, server
@@ -113,31 +116,37 @@ def to_follow(token: JoinToken, server: str, cluster: Cluster) -> list[str]:
 def fetch_authorities(server: str, ca: str) -> str:
     """Return the current and the former CA certificates of a server that ``ca`` vouches for. No secret is sent."""
     try:
-        return _download_ca(server, trusting(ca), ("trusted", "former"))
+        return _download_ca(server, trusting(ca), with_former=True)
     except (InvalidInput, OSError, http.client.HTTPException, ValueError, KeyError, TypeError) as error:
         raise SetupError(f"cannot read the CAs of {printable(server)}", "run this command again") from error
 
 
-def _download_ca(server: str, context: ssl.SSLContext, fields: Sequence[str] = ("trusted",)) -> str:
+def _download_ca(server: str, context: ssl.SSLContext, *, with_former: bool = False) -> str:
     """Read a bounded response from a server that may not be verified yet, and follow no redirect."""
     url = urlsplit(server)
     connection = http.client.HTTPSConnection(url.hostname or "", url.port, timeout=CA_TIMEOUT_S, context=context)
     with contextlib.closing(connection):
         connection.request("GET", trust.PATH)
         with connection.getresponse() as response:
-            body = json.loads(response.read(CA_BYTES_MAX))
+            body = response.read(CA_BYTES_MAX)
     if response.status == HTTPStatus.CONFLICT:
-        raise InvalidInput(str(body["detail"]))
-    return str(body["ca"]) + "".join(str(body.get(field, "")) for field in fields)
+        raise InvalidInput(msgspec.json.decode(body, type=ProblemView).detail)
+    certificates = msgspec.json.decode(body, type=Certificates)
+    return certificates.ca + certificates.trusted + (certificates.former if with_former else "")
 
 
 @contextlib.contextmanager
-def _decoding(response: Response) -> Iterator[Any]:
-    """Yield the JSON of a response. Raises SetupError if the block finds it malformed."""
+def _decoding(response: Response) -> Iterator[None]:
+    """Raise SetupError if the block finds a response malformed."""
     try:
-        yield response.json()
-    except (ValueError, KeyError, TypeError, msgspec.MsgspecError) as error:
+        yield
+    except ValueError as error:
         raise SetupError(f"cannot decode the response of {response.server}: {error}") from error
+
+
+def _decode[Body](response: Response, type: type[Body]) -> Body:
+    with _decoding(response):
+        return msgspec.json.decode(response.body, type=type)
 
 
 class Remote:
@@ -165,25 +174,25 @@ class Remote:
         return self._enroll({"id": id} if own_token is None else {"id": id, "token": own_token})
 
     def _enroll(self, body: Mapping[str, str]) -> Cluster:
-        with _decoding(self._post(self._token.role, body)) as cluster:
-            return msgspec.convert(cluster, Cluster)
+        return _decode(self._post(self._token.role, body), Cluster)
 
     def add_member(self, id: str, raft: str, url: str) -> str:
         """Add a running node as a learner unless it is a member, and return its role."""
-        with _decoding(self._post("member", {"id": id, "raft": raft, "http": url})) as member:
-            return str(member["role"])
+        return _decode(self._post("member", {"id": id, "raft": raft, "http": url}), JoinedMember).role
 
     def describe(self) -> tuple[trust.Bundle, list[str]]:
         """Return the cluster's CAs and the URLs of its members. This needs a valid token, but no particular rule."""
         published = self._send("GET", trust.PATH)
-        with _decoding(self._send("GET", f"{API}cluster")) as body:
-            members = server_list.entries_of_json(body["members"])
-            return trust.read_bundle({"trusted": self._ca, **published.json()}), members  # the field is optional
+        members = server_list.entries(self.read("cluster", cluster_status.Cluster).members)
+        certificates = _decode(published, Certificates)
+        with _decoding(published):
+            return trust.read_bundle(
+                {"trusted": certificates.trusted or self._ca, "former": certificates.former}
+            ), members
 
-    def read(self, route: str) -> dict[str, Any]:
+    def read[Body](self, route: str, type: type[Body]) -> Body:
         """Return the response to a GET that needs a valid token, but no particular rule."""
-        with _decoding(self._send("GET", f"{API}{route}")) as body:
-            return dict(body)
+        return _decode(self._send("GET", f"{API}{route}"), type)
 
     def _post(self, route: str, body: Mapping[str, str]) -> Response:
         return self._send("POST", f"{API}join/{route}", json.dumps(body).encode())

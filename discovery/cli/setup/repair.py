@@ -11,6 +11,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
+from discovery.api.schema.responses import cluster as cluster_status
+from discovery.api.schema.responses.whoami import Whoami
 from discovery.base import limits
 from discovery.base.access import trust
 from discovery.base.access.join_token import JoinToken
@@ -66,16 +68,21 @@ def _check_would_follow(daemon: LocalDaemon, nodes: remote.Remote) -> None:
     refusal = next((each for each in daemon.conditions() or () if each.name == lost_data.OTHER_CLUSTER), None)
     if refusal is None:
         return
-    cluster = nodes.read("cluster")  # the edge may have refused other nodes than those of the join token
-    is_restored = cluster["revision"] >= restore.STEP
-    if not is_restored and cluster["history"] != daemon.read("cluster").get("history"):
+    cluster = nodes.read(
+        "cluster", cluster_status.Cluster
+    )  # the edge may have refused other nodes than those of the join token
+    is_restored = cluster.revision >= restore.STEP
+    if is_restored:
+        return
+    own = daemon.read("cluster", cluster_status.Cluster)
+    if own is None or own.history != cluster.history:
         raise SetupError(f"this edge {refusal.what}", refusal.remedy)
 
 
 def rules_of(token: JoinToken, ca: str) -> list[str] | None:
     """Return the rules of a join token, or ``None`` if the cluster no longer accepts it."""
     try:
-        return list(remote.Remote(token, ca).read("whoami").get("allow", ()))
+        return remote.Remote(token, ca).read("whoami", Whoami).allow
     except Refused:
         return None
 

@@ -17,6 +17,9 @@ from urllib.parse import urlsplit
 
 import msgspec
 
+from discovery.api.schema.responses.agents import Agents
+from discovery.api.schema.responses.join import MemberAddresses
+from discovery.api.schema.responses.whoami import Whoami
 from discovery.base import model
 from discovery.base.access import join_token
 from discovery.base.access.join_token import JoinToken
@@ -120,12 +123,12 @@ def join(options: Options, token: JoinToken, progress: Progress) -> LocalDaemon:
     _check_host(options, host, is_edge)
     nodes = remote.Remote(token, pinned, server)
     if options.overlay:
-        overlay.check_rules(nodes.read("whoami").get("allow", ()), options.overlay.environment or "")
+        overlay.check_rules(nodes.read("whoami", Whoami).allow, options.overlay.environment or "")
     if is_edge:
         cluster = nodes.enroll_edge(host.id)
     else:
         if options.overlay:
-            overlay.check_new_node(nodes.read("agents"), host.address)
+            overlay.check_new_node(nodes.read("agents", Agents), host.address)
         cluster = nodes.enroll_node(host.id, host.raft, host.url)
         preflight.check_raft_ports(cluster.members)
     with _first_setup(options, host, cluster, is_edge, follow=remote.to_follow(token, server, cluster)) as daemon:
@@ -152,7 +155,7 @@ def _blaming_the_firewall(daemon: LocalDaemon) -> Iterator[None]:
     try:
         yield
     except SetupError as error:
-        members = [{"id": id, "raft": raft} for id, raft in daemon.config.peers.items()]
+        members = [MemberAddresses(id, raft, http="") for id, raft in daemon.config.peers.items()]
         found = check.of_host(daemon.config, members, agents=())
         if not any(traffic.RAFT in blocked.traffic for blocked in found):
             raise

@@ -1,9 +1,11 @@
 """What happens to the real instances and sessions of a cluster during a drill. No I/O."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Final
 
+from discovery.api.schema.responses.instances import InstanceView
+from discovery.api.schema.responses.watch import WatchLine
 from discovery.base.model import DRILL_NAMESPACE, OWN_SERVICE
 from discovery.base.traffic.health import is_published
 from discovery.cli.drill.report.observations import Span
@@ -127,29 +129,28 @@ class InstanceHistory:
         """Return whether an instance that left after ``since`` has yet to return."""
         return any(period.begin >= since for period in self._open.values())
 
-    def observe(self, change: Mapping[str, Any], now: float) -> None:
+    def observe(self, change: WatchLine, now: float) -> None:
         """Record an object of ``GET /api/v1/watch``."""
-        if change.get("resource") not in ("service", "instance"):
+        if change.resource not in ("service", "instance"):
             return
-        service = f"{change['namespace']}/{change['service']}"
-        if service.startswith(_DRILL_SERVICES) or (change["namespace"], change["service"]) == OWN_SERVICE:
+        service = f"{change.namespace}/{change.service}"
+        if service.startswith(_DRILL_SERVICES) or (change.namespace, change.service) == OWN_SERVICE:
             return
-        name = f"{service}/{change.get('id', '')}"
-        if change["revision"] <= self._revisions.get(name, -1):
+        name = f"{service}/{change.id or ''}"
+        if change.revision <= self._revisions.get(name, -1):
             return
-        self._revisions[name] = change["revision"]
+        self._revisions[name] = change.revision
 
-        if change["resource"] == "service":
-            settings = change.get("settings") or {}
-            self._publishes_not_ready[service] = bool(settings.get("publish_not_ready"))
+        if change.resource == "service":
+            self._publishes_not_ready[service] = bool(change.settings and change.settings.publish_not_ready)
             return
 
-        if change["kind"] == "delete":
-            self._leave(name, change["reason"], now)
-        elif is_published(change["instance"]["status"], self._publishes_not_ready.get(service, False)):
-            self._publish(name, change["instance"], now)
+        if change.kind == "delete" or not change.instance:
+            self._leave(name, change.reason or "", now)
+        elif is_published(change.instance.status, self._publishes_not_ready.get(service, False)):
+            self._publish(name, change.instance, now)
         else:
-            self._leave(name, change["instance"]["status"], now)
+            self._leave(name, change.instance.status, now)
         is_reachable = name in self._published and name not in self._open
         self._services.setdefault(service, _ServiceHistory(service)).set_reachable(name, is_reachable, now)
 
@@ -163,13 +164,13 @@ class InstanceHistory:
         outages.sort(key=lambda outage: -outage.seconds)
         return Impact(left_dns, suspected, ended_sessions, outages)
 
-    def _publish(self, name: str, instance: Mapping[str, Any], now: float) -> None:
-        is_still_suspect = name in self._published and name in self._open and instance.get("suspect")
-        self._published[name] = Resource(instance.get("host") or "", name)
+    def _publish(self, name: str, instance: InstanceView, now: float) -> None:
+        is_still_suspect = name in self._published and name in self._open and instance.suspect
+        self._published[name] = Resource(instance.host or "", name)
         if is_still_suspect:
             return
         self._end_period(name, now)
-        if instance.get("suspect"):
+        if instance.suspect:
             self._begin_period(self._published[name], SUSPECT, now)
 
     def _leave(self, name: str, reason: str, now: float) -> None:

@@ -12,12 +12,15 @@ from typing import Any
 
 import msgspec
 
+from discovery.api.schema.responses.cluster import Cluster
+from discovery.api.schema.responses.instances import InstanceView
 from discovery.base import limits
 from discovery.base.access import trust
 from discovery.base.system import log
 from discovery.base.text import printable
+from discovery.cli.common.decoding import decode_optional
 from discovery.cli.setup.chart import members
-from discovery.cli.setup.chart.apis import Field, own_node, registry, updating
+from discovery.cli.setup.chart.apis import Field, own_node, read, registry, updating
 from discovery.cli.setup.chart.credentials import LAYOUT, operator_token, prepare_volume, publish, record_bootstrap
 from discovery.cli.setup.configuration import LOOPBACK, HostIdentity
 from discovery.client.http import Client, Unreachable, path
@@ -29,15 +32,15 @@ def _report(node: Client, errors: list[str]) -> None:
     meta = {"error": printable(errors[0])[: limits.META_VALUE_CHARS_MAX]} if errors else {}
     meta["ca"] = trust.digest(LAYOUT.ca.read_text())  # for a restore, which checks its CA file against the backup
     state = {"status": "not_ready" if errors else "ready", "meta": meta}
-    stored = node.get(target).json()
-    is_current = state.items() <= stored.items()
+    stored = decode_optional(node.get(target), InstanceView)
+    is_current = stored is not None and state == {"status": stored.status, "meta": stored.meta}
     if not is_current:
         registry(node, "PUT", target, state | {"address": LOOPBACK, "host": "", "ttl": None})
 
 
 def _is_leader(node: Client, id: str) -> bool:
     with contextlib.suppress(Unreachable):
-        return node.get("/readyz").ok and registry(node, "GET", path("cluster"))["leader"] == id
+        return node.get("/readyz").ok and read(node, path("cluster"), Cluster).leader == id
     return False
 
 
@@ -62,8 +65,8 @@ def _lead(node: Client, settings: dict[str, Any], errors: list[str]) -> None:
         record_bootstrap(settings)
     publish(node, settings, errors)
     if pods := _pods(settings):
-        cluster = registry(node, "GET", path("cluster"))
-        errors += members.differences(pods, [member["id"] for member in cluster["members"]])
+        cluster = read(node, path("cluster"), Cluster)
+        errors += members.differences(pods, [member.id for member in cluster.members])
 
 
 def main(settings_path: str, id: str, *names: str) -> None:

@@ -10,11 +10,12 @@ from pathlib import Path
 from typing import Any, Final
 
 import httpx2
+import msgspec
 
 from discovery.base.kubernetes import kubeconfig
 from discovery.base.kubernetes.transport import Transport
 from discovery.cli.setup.errors import SetupError
-from discovery.client.http import Client
+from discovery.client.http import Client, Response
 from discovery.client.problem import format_problem
 
 logger: Final = logging.getLogger(__name__)
@@ -34,13 +35,26 @@ def own_node() -> Client:
     return Client([os.environ["DISCOVERY_SERVER"]], token_file=Path(os.environ["DISCOVERY_TOKEN_FILE"]))
 
 
-def registry(node: Client, method: str, target: str, body: object = None) -> Any:
-    """Send a request to a node, and return the decoded response. Raises SetupError or Unreachable."""
+def registry(node: Client, method: str, target: str, body: object = None) -> Response:
+    """Send a request to a node, and return its successful response. Raises SetupError or Unreachable."""
     encoded = None if body is None else json.dumps(body).encode()
     response = node.send(method, target, encoded)
     if not response.ok:
         raise SetupError(format_problem(response))
-    return response.json()
+    return response
+
+
+def decode[Body](response: Response, type: type[Body]) -> Body:
+    """Return the body of a node's response as ``type``. Raises SetupError."""
+    try:
+        return msgspec.json.decode(response.body, type=type)
+    except ValueError as error:
+        raise SetupError(f"cannot decode the response of {response.server}: {error}") from error
+
+
+def read[Body](node: Client, target: str, type: type[Body]) -> Body:
+    """Return a node's response to a GET as ``type``. Raises SetupError or Unreachable."""
+    return decode(registry(node, "GET", target), type)
 
 
 class Field:

@@ -6,11 +6,13 @@ import os
 from pathlib import Path
 from typing import Any, Final
 
+from discovery.api.schema.responses.tokens import NewToken, Tokens
+from discovery.api.schema.responses.whoami import Whoami
 from discovery.base.config.loader import load
 from discovery.base.syntax.inputs import duration_s
 from discovery.cli.setup import saved_ca, steps
 from discovery.cli.setup.chart import restore
-from discovery.cli.setup.chart.apis import Field, kubernetes, registry, updating
+from discovery.cli.setup.chart.apis import Field, decode, kubernetes, read, registry, updating
 from discovery.cli.setup.configuration import HostIdentity
 from discovery.cli.setup.layout import PRIVATE, SYSTEM_DATA_DIR, Layout, NewFiles, write
 from discovery.client.http import Client, path
@@ -54,15 +56,15 @@ def _update_token(node: Client, name: str, secret: Field, allow: list[str]) -> N
     """Replace the token in a Secret, unless it works and has exactly these rules."""
     with Client(node.servers, secret.text) as holder:
         is_rejected = holder.get(path("whoami")).status == 401
-        if is_rejected or registry(holder, "GET", path("whoami"))["allow"] != allow:
+        if is_rejected or read(holder, path("whoami"), Whoami).allow != allow:
             node.write("DELETE", path("tokens", name))
             created = registry(node, "POST", path("tokens"), {"name": name, "allow": allow})
-            secret.write(created["token"])
+            secret.write(decode(created, NewToken).token)
 
 
 def _update_issuer(node: Client, name: str, login: dict[str, Any]) -> None:
     """Trust the keys that sign service account tokens, or stop that if the chart's login is off."""
-    issuers = {each["name"]: each for each in registry(node, "GET", path("issuers"))["issuers"]}
+    issuers = {each["name"]: each for each in registry(node, "GET", path("issuers")).json()["issuers"]}
     stored = issuers.get(name, {})
     if not login["enabled"]:
         if stored:
@@ -79,9 +81,9 @@ def _update_issuer(node: Client, name: str, login: dict[str, Any]) -> None:
 
 
 def _revoke(node: Client, names: list[str]) -> None:
-    for token in registry(node, "GET", path("tokens") + "?after=chart&limit=100")["tokens"]:
-        if token["name"] in names:
-            node.write("DELETE", path("tokens", token["name"]))
+    for token in read(node, path("tokens") + "?after=chart&limit=100", Tokens).tokens:
+        if token.name in names:
+            node.write("DELETE", path("tokens", token.name))
 
 
 def publish(node: Client, settings: dict[str, Any], errors: list[str]) -> None:

@@ -10,8 +10,9 @@ from typing import Final
 
 import msgspec
 
+from discovery.api.schema.responses.cluster import Cluster
 from discovery.base import limits
-from discovery.cli.setup.chart.apis import registry
+from discovery.cli.setup.chart.apis import decode, read, registry
 from discovery.cli.setup.errors import SetupError
 from discovery.client.http import Client, Unreachable, path
 
@@ -35,8 +36,8 @@ def is_empty(node: Client) -> bool:
         return False
     if not response.ok:  # a removed or fenced node, for example
         return False
-    cluster = response.json()
-    return any(member["id"] == cluster["node"] and member.get("empty") for member in cluster["members"])
+    cluster = decode(response, Cluster)
+    return any(member.id == cluster.node and member.empty for member in cluster.members)
 
 
 def ask_to_join(id: str, pods: Sequence[Pod], token: str) -> None:
@@ -56,11 +57,11 @@ def _find_leader(pods: Sequence[Pod], token: str) -> Pod:
     for pod in pods:
         try:
             with Client([pod.http], token, _STATUS_TIMEOUT_S) as client:
-                cluster = registry(client, "GET", path("cluster"))
+                cluster = read(client, path("cluster"), Cluster)
         except (SetupError, Unreachable) as error:
             reasons.append(f"{pod.id}: {error}")
             continue
-        if cluster["leader"] == pod.id:
+        if cluster.leader == pod.id:
             return pod
         reasons.append(f"{pod.id} does not lead")
     raise SetupError(f"found no leader ({'; '.join(reasons)})")

@@ -12,12 +12,13 @@ import os
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from pathlib import Path
-from typing import Any, BinaryIO, Final
+from typing import BinaryIO, Final
 
 import click
 
+from discovery.api.schema.responses import cluster as cluster_status
 from discovery.base import limits
 from discovery.base.access import trust
 from discovery.base.errors import CorruptData, InvalidInput
@@ -26,7 +27,7 @@ from discovery.base.system import atomic_file, user_files
 from discovery.cli.common import output
 from discovery.cli.common.progress import polls
 from discovery.cli.setup import saved_ca, steps
-from discovery.cli.setup.chart.apis import Field, own_node, registry
+from discovery.cli.setup.chart.apis import Field, own_node, read
 from discovery.cli.setup.configuration import Cluster
 from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.layout import PRIVATE, SYSTEM_DATA_DIR, Layout, write
@@ -56,14 +57,16 @@ def first_ca(layout: Layout, id: str, is_restore: bool) -> str:
     return saved_ca.encode(steps.choose_cluster(layout, id, unspecified, paths=(), header=None))
 
 
-def confirm_wait(read_cluster: Callable[[], Mapping[str, Any]], timeout_s: float = NODES_TIMEOUT_S) -> None:
+def confirm_wait(read_cluster: Callable[[], cluster_status.Cluster | None], timeout_s: float = NODES_TIMEOUT_S) -> None:
     """Return once this pod's node reports that all members are empty and wait. Raises SetupError."""
     for _ in polls(timeout_s, interval_s=1):
         cluster = read_cluster()
-        if cluster.get("history"):
+        if cluster is None:
+            continue
+        if cluster.history:
             hint = "to replace its data, run `discovery snapshot restore --force`"
             raise SetupError("this pod does not wait for a backup, because its cluster has data", hint)
-        if any(each["name"] == lost_data.AWAITS_BACKUP for each in cluster.get("conditions", ())):
+        if any(each.name == lost_data.AWAITS_BACKUP for each in cluster.conditions):
             return
     hint = "check that all pods run, and run `discovery status` in each"
     raise SetupError("the nodes do not wait for a backup: one is not running, or still has its data", hint)
@@ -154,12 +157,12 @@ def _kept_ca() -> str:
     return Field(secret, CA_FIELD).text
 
 
-def _read_cluster(layout: Layout) -> Mapping[str, Any]:
-    """Return the cluster status of this pod's node, which is empty until the node has started."""
+def _read_cluster(layout: Layout) -> cluster_status.Cluster | None:
+    """Return the cluster status of this pod's node, or ``None`` until the node has started."""
     if layout.cert.exists():  # the client needs the CA
         with contextlib.suppress(Unreachable, SetupError), own_node() as node:
-            return dict(registry(node, "GET", path("cluster")))
-    return {}
+            return read(node, path("cluster"), cluster_status.Cluster)
+    return None
 
 
 @click.command()

@@ -4,8 +4,11 @@ import os
 import socket
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from ipaddress import ip_address, ip_network
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
+from discovery.api.schema.responses.agents import AgentView
+from discovery.api.schema.responses.cluster import Member
+from discovery.api.schema.responses.join import MemberAddresses
 from discovery.base.config.addresses import advertised_host, parse_ip, split_address, split_url
 from discovery.base.config.schema import Config
 from discovery.base.system import netlink
@@ -44,7 +47,7 @@ class Blocked(NamedTuple):
         return "\n  ".join([f"{self.firewall} lacks rules for {self.summary}. Run:", *self.commands])
 
 
-def of_host(config: Config, members: Sequence[Mapping[str, Any]], agents: Sequence[Mapping[str, Any]]) -> list[Blocked]:
+def of_host(config: Config, members: Sequence[Member | MemberAddresses], agents: Sequence[AgentView]) -> list[Blocked]:
     """Return what the firewalls of this host block. Only root can read their rules, so other users get nothing.
 
     Args:
@@ -80,16 +83,16 @@ def blocked(needed: Sequence[Traffic]) -> list[Blocked]:
 
 
 def _surroundings(
-    config: Config, members: Sequence[Mapping[str, Any]], agents: Sequence[Mapping[str, Any]]
+    config: Config, members: Sequence[Member | MemberAddresses], agents: Sequence[AgentView]
 ) -> Surroundings:
-    own = next((agent["address"] for agent in agents if agent["name"] == config.id), "")
-    others = [member for member in members if member["id"] != config.id]
-    urls = [split_url(member["http"]) for member in others if member.get("http")]
-    endpoints = [split_address(member.get("raft") or "") for member in others]
+    own = next((agent.address for agent in agents if agent.name == config.id), "")
+    others = [member for member in members if member.id != config.id]
+    urls = [split_url(member.http) for member in others if member.http]
+    endpoints = [split_address(member.raft) for member in others]
     nodes = [host for host, _ in filter(None, endpoints)]
-    other_agents = [agent for agent in agents if agent["name"] != config.id]
-    nodes += [agent["address"] for agent in other_agents if agent["role"] != "edge"]
-    edges = [agent["address"] for agent in other_agents if agent["role"] == "edge"]
+    other_agents = [agent for agent in agents if agent.name != config.id]
+    nodes += [agent.address for agent in other_agents if agent.role != "edge"]
+    edges = [agent.address for agent in other_agents if agent.role == "edge"]
     return Surroundings(
         address=parse_ip(own) or parse_ip(config.agent.address) or parse_ip(advertised_host(config)),
         subnets=_subnets(),

@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from discovery.api.schema.responses.services import PortView
 from discovery.cli.common import output
 from discovery.client.http import Response
 from discovery.client.problem import format_problem
@@ -23,7 +24,7 @@ def test_table_escapes_control_characters() -> None:
 
 
 def test_ports_are_formatted_like_the_option() -> None:
-    ports = [{"name": "http", "port": 80, "protocol": "tcp"}, {"port": 53, "protocol": "udp"}]
+    ports = [PortView("http", 80, "tcp"), PortView(None, 53, "udp")]
     assert output.ports(ports) == "http=80,53/udp"
 
 

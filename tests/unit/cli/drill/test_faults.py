@@ -5,11 +5,12 @@ from typing import Any
 import pytest
 
 from discovery.cli.drill.faults import Fault
+from harness.api import cluster_views
 
 NODES = ("n1", "n2", "n3")
-CONNECTED = {"members": [{"id": "n1", "alive": True, "last_contact_ms": 20}]}
-SILENT = {"members": [{"id": "n1", "alive": True, "last_contact_ms": 1500}]}
-CLOSED = {"members": [{"id": "n1", "alive": False, "last_contact_ms": None}]}
+CONNECTED = cluster_views.cluster(members=[cluster_views.member("n1", alive=True, last_contact_ms=20)])
+SILENT = cluster_views.cluster(members=[cluster_views.member("n1", alive=True, last_contact_ms=1500)])
+CLOSED = cluster_views.cluster(members=[cluster_views.member("n1", alive=False, last_contact_ms=None)])
 
 
 @pytest.mark.parametrize(

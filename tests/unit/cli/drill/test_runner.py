@@ -12,6 +12,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 from click.testing import CliRunner
 
+from discovery.api.schema.responses.problems import ProblemView
 from discovery.cli.admin.drill import SCENARIO_NAMES, drill
 from discovery.cli.drill import runner
 from discovery.cli.drill.cluster import NodeAddress, TargetCluster
@@ -20,6 +21,7 @@ from discovery.cli.drill.report.evaluation import WRITE_GAP_S_GOALS
 from discovery.cli.drill.report.model import FAILED
 from discovery.cli.drill.runner import DrillOptions, _remove_writes, select_scenarios
 from discovery.cli.drill.scenarios import SCENARIOS
+from harness.api.filled import filled
 
 KILL_ONLY = parse("[commands]\nkill = 'true'\nstart = 'true'\n")
 
@@ -154,7 +156,7 @@ async def test_keys_are_deleted_in_batches_and_failure_is_reported(
         assert request.query["prefix"] == "true"
         limits.append(request.query.get("limit"))
         if status := refusals.get("limit" in request.query):
-            return web.json_response({"detail": "too many"}, status=status)
+            return web.json_response(filled(ProblemView, {"detail": "too many"}), status=status)
         more = {"more": len(limits) < 3} if "limit" in request.query else {}
         return web.json_response({"deleted": 1, "revision": 1} | more)
 

@@ -111,6 +111,17 @@ def test_service_without_calls_differs_from_an_unknown_one(server, cli):
     assert "error: shop/db does not exist" in unknown.stderr
 
 
+def test_reason_and_kind_of_caller_of_a_newer_server_are_printed(server, cli):
+    row = call(reasons={"added_later": 3})
+    server.respond_with(answer(row | {"caller": {"kind": "added_later"}}))
+
+    result = cli("calls")
+
+    assert result.exit_code == 0
+    assert "3 (added_later)" in result.stdout
+    assert "hidden service" in result.stdout
+
+
 def test_old_server_is_named_as_the_cause(server, cli):
     server.respond_with(NOT_FOUND)
 

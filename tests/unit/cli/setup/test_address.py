@@ -4,15 +4,19 @@ from types import SimpleNamespace
 
 import pytest
 
+from discovery.api.schema.responses.instances import Instances
 from discovery.cli.setup import address
 from discovery.client.http import Client
+from harness.api.filled import filled
 
 OLD, NEW = "10.0.0.1", "10.0.0.2"
 NO_LEADER = (503, {"detail": "no leader"})
 
 
 def listing(ip):
-    return 200, {"instances": [{"namespace": "default", "service": "web", "id": "web-1", "addresses": [ip]}]}
+    return 200, filled(
+        Instances, {"instances": [{"namespace": "default", "service": "web", "id": "web-1", "addresses": [ip]}]}
+    )
 
 
 @pytest.fixture

@@ -8,6 +8,7 @@ from discovery.cli.setup.chart import credentials
 from discovery.cli.setup.configuration import HostIdentity
 from discovery.cli.setup.layout import Layout
 from discovery.daemon.node import bootstrap
+from harness.api import cluster_views
 
 SETTINGS = {"ca": "ca", "tokens": {"chart-operator": {"secret": "operator"}}}
 
@@ -67,7 +68,8 @@ def test_rotation_is_no_error_and_leaves_the_saved_ca_alone(tmp_path, monkeypatc
     monkeypatch.setattr(credentials, "LAYOUT", layout)
     monkeypatch.setattr(credentials, "load", Mock())
     monkeypatch.setattr(credentials, "Field", lambda *_: secret)
-    monkeypatch.setattr(credentials, "registry", lambda *_: {"issuers": [], "tokens": []})
+    monkeypatch.setattr(credentials, "registry", lambda *_: Mock(json=lambda: {"issuers": []}))
+    monkeypatch.setattr(credentials, "read", lambda *_: cluster_views.tokens())
     settings = {"ca": "secret", "bundles": [], "login": {"enabled": False}, "tokens": {}, "revoked": []}
 
     errors = []

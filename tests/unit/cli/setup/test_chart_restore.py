@@ -18,6 +18,7 @@ from discovery.cluster.store import Store
 from discovery.cluster.store.snapshot import backup
 from discovery.daemon.node import bootstrap
 from discovery.security import ca
+from harness.api import cluster_views
 
 ZONE = "discovery.internal"
 OLD, NEW = (ca.new_authority(name, ca.CA_DAYS, time.time()) for name in ("old", "new"))
@@ -113,4 +114,4 @@ def test_order_to_start_empty_ends_the_wait_for_a_ca(layout):
 )
 def test_pod_refuses_a_backup_unless_all_members_wait(cluster, message):
     with pytest.raises(SetupError, match=message):
-        restore.confirm_wait(lambda: cluster, timeout_s=0)
+        restore.confirm_wait(lambda: cluster_views.cluster(**cluster), timeout_s=0)

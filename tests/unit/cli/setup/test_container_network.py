@@ -9,6 +9,7 @@ from discovery.base.access.join_token import JoinToken
 from discovery.base.conditions import Condition
 from discovery.base.config.loader import load
 from discovery.base.errors import ConfigError
+from discovery.base.reserved_keys.overlay_blocks import OverlayHost, OverlayHosts
 from discovery.base.traffic.projects import Opening
 from discovery.cli.setup import adoption, commands, join_tokens, overlay, steps
 from discovery.cli.setup.errors import SetupError
@@ -159,7 +160,8 @@ def test_host_that_tracks_keeps_that_until_it_asks_for_the_network(tmp_path, eng
 
 @pytest.mark.parametrize(("cidr", "flags"), [(RANGE, ""), ("10.99.0.0/16", " --overlay=10.99.0.0/16")])
 def test_printed_command_has_the_network_and_the_environment_but_opens_no_public_tunnel(monkeypatch, cidr, flags):
-    monkeypatch.setattr(join_tokens.options, "read", lambda *_: {"range": cidr, "hosts": [{"address": PUBLIC}]})
+    hosts = OverlayHosts(cidr, (OverlayHost("n1", PUBLIC, "10.210.1.0/24"),))
+    monkeypatch.setattr(join_tokens.decoding, "read", lambda *_: hosts)
     token = JoinToken("edge", ("https://10.0.0.1:8500",), "ab", "name.secret", containers=True)
 
     command = join_tokens.command(token, True, join_tokens.overlay_flags(None, "staging"))

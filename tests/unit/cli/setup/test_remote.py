@@ -60,7 +60,7 @@ def join(token: join_token.JoinToken) -> str:
 
 
 def response(bundle: bytes) -> bytes:
-    return json.dumps({"ca": bundle.decode(), "role": "voter"}).encode()
+    return json.dumps({"ca": bundle.decode(), "chain": "", "id": "n2", "role": "voter"}).encode()
 
 
 def test_verified_server_receives_the_secret(tmp_path: Path) -> None:

@@ -3,14 +3,17 @@
 import json
 from dataclasses import replace
 
+import msgspec
 import pytest
 
+from discovery.api.schema.responses.watch import WatchLine
 from discovery.cli.drill.report.evaluation import Limits, Observations, evaluate
 from discovery.cli.drill.report.html import to_html
 from discovery.cli.drill.report.impact import Absence, AtRisk, Impact, InstanceHistory, Outage, Resource
 from discovery.cli.drill.report.model import DrillReport, Result, to_json
 from discovery.cli.drill.report.observations import Reply, Span
 from discovery.cli.drill.report.text import summary
+from harness.api.filled import filled
 
 WEB = Resource("n1", "default/web/a")
 
@@ -29,7 +32,7 @@ def impact_of(*changes):
     """Observe one change per second from 0, and return the impact at 10 s."""
     history = InstanceHistory()
     for now, change in enumerate(changes):
-        history.observe(change, now)
+        history.observe(msgspec.convert(filled(WatchLine, change), WatchLine), now)
     return history.impact(Span(0, 10), [], 10)
 
 
