@@ -13,7 +13,7 @@ from discovery.api.schema.responses.cluster import Cluster, Member
 from discovery.base.access import host_tokens
 from discovery.base.reserved_keys.agents import HEARTBEAT_S
 from discovery.base.text import printable
-from discovery.cli.common import decoding, options, output
+from discovery.cli.common import cluster_status, decoding, options, output
 from discovery.cli.common.command import Command, Group
 from discovery.cli.common.progress import Progress
 from discovery.client.http import API, Client, Response, path
@@ -88,7 +88,7 @@ def add(id: str, raft: str, http: str, wait_s: float, as_json: bool, client: Cli
         progress.label = f"waiting for {id} to catch up"
         while not _is_voter(response, id) and time.monotonic() < deadline:
             time.sleep(POLL_INTERVAL_S)
-            response = options.get_cluster(client)
+            response = cluster_status.get_cluster(client)
     text = f"added {id} as a learner; it becomes a voter once it is running and has caught up"
     if _is_voter(response, id):
         text = f"{id} is now a voting member"
@@ -152,7 +152,7 @@ def update(id: str, raft: str, http: str, as_json: bool, client: Client) -> None
 
 
 def _list_members(as_json: bool, client: Client) -> None:
-    response = options.get_cluster(client)
+    response = cluster_status.get_cluster(client)
     body = decoding.decode(response, Cluster)
     with Client([response.server], client.token, client.timeout_s) as node:
         listing = fetch_agents(node, body)
@@ -193,7 +193,7 @@ def leader(to: str | None, as_json: bool, client: Client) -> None:
     Exits with 1 if there is no leader.
     """
     if to is None:
-        response = options.get_cluster(client)
+        response = cluster_status.get_cluster(client)
     else:
         response = decoding.write(client, "POST", f"{PATH}/leader", {"to": to})
     body = decoding.decode(response, Cluster)

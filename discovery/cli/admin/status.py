@@ -34,7 +34,7 @@ from discovery.base.retry import server_list
 from discovery.base.system import dns_probe, threads
 from discovery.base.traffic.reach import CONTAINER_ID
 from discovery.cli.admin.cluster import edge_table, fetch_agents, is_edge_without_leader
-from discovery.cli.common import decoding, options, output
+from discovery.cli.common import cluster_status, decoding, options, output
 from discovery.cli.common.command import Command
 from discovery.cli.explain import holds, suspects
 from discovery.cli.explain.cluster.diagnosis import diagnose, summarize
@@ -110,7 +110,7 @@ def _best_facts(client: Client) -> ClusterFacts:
     token = cast(str, client.token)
     configured = client.server_list.configured
     # The members are probed while the other servers are still being asked, so that their timeouts do not add up.
-    for response in options.cluster_views(client):
+    for response in cluster_status.cluster_views(client):
         cluster = decoding.decode(response, Cluster)
         if _is_isolated_edge(cluster, response.server, configured):
             nodes = [NodeReport(each.id, each.http, "timed out") for each in cluster.members]

@@ -1,10 +1,8 @@
-"""Parameter types and options shared by the client commands, and helpers that send their requests."""
+"""Parameter types and options shared by the client commands."""
 
 import contextlib
 import functools
-import itertools
 import os
-import re
 import time
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
@@ -20,13 +18,12 @@ from discovery.base.access import host_tokens
 from discovery.base.credentials import client_tls
 from discovery.base.syntax import inputs
 from discovery.base.system import own_address, threads, user_files
-from discovery.cli.common import decoding, output
+from discovery.cli.common import output
 from discovery.cli.common.command import as_usage_error
 from discovery.client import http, profile
-from discovery.client.http import API, TIMEOUT_S, Client, InvalidServer, Response, Unreachable
+from discovery.client.http import TIMEOUT_S, Client, InvalidServer, Unreachable
 from discovery.client.login import Login
 from discovery.client.servers import to_list
-lazy from discovery.api.schema.responses.cluster import Cluster
 lazy from discovery.api.schema.responses.services import Namespaces, Services
 lazy from discovery.client.follower import Follower  # it loads logging
 
@@ -389,55 +386,3 @@ paging = combined(
     number("--limit", help="Maximum number of entries to list"),
     click.option("--after", metavar="LAST", help="Continue a previous listing after this entry"),
 )
-
-
-def get_cluster(client: Client) -> Response:
-    """Return the cluster status from a server that knows a leader, or from any server if none does.
-
-    A partitioned node reports its peers as dead, so its view is the last resort.
-    """
-    *_, best = cluster_views(client)
-    return best
-
-
-def cluster_views(client: Client) -> Iterator[Response]:
-    """Yield the first cluster status that arrives and, if it has no leader, the first that has one. Exit without any.
-
-    Unless the first server knows a leader, all others are asked at once, also while the caller handles a status.
-    """
-    first, *others = client.server_list.configured
-    own = _ask_for_cluster(client, first)
-    has_leader = isinstance(own, Response) and own.ok and decoding.decode(own, Cluster).leader
-    later = threads.as_completed(functools.partial(_ask_for_cluster, client), () if has_leader else others)
-
-    has_yielded = False
-    refusal: Response | None = None
-    reasons = []
-    for result in itertools.chain([own], later):
-        if isinstance(result, Unreachable):
-            reasons.append(str(result).partition("\n")[2])
-        elif not result.ok:
-            # A node's 401 says more than the 503 of an edge that cannot verify the token.
-            if refusal is None or result.status == HTTPStatus.UNAUTHORIZED:
-                refusal = result
-        elif decoding.decode(result, Cluster).leader:
-            yield result
-            return
-        elif not has_yielded:
-            has_yielded = True
-            yield result
-    if has_yielded:
-        return
-    if refusal is not None:
-        output.require_success(refusal)
-    is_stopped = re.search(r"//(127\.0\.0\.1|localhost):\d+: Connection refused", reasons[0])
-    hint = "if this host has a node or an edge, start it: `systemctl start discovery`" if is_stopped else ""
-    output.fail("\n".join(["no server answered", *reasons]), hint=hint)
-
-
-def _ask_for_cluster(client: Client, server: str) -> Response | Unreachable:
-    with Client([server], client.token, client.timeout_s) as node:
-        try:
-            return node.send("GET", f"{API}cluster", failover_on=frozenset())
-        except Unreachable as error:
-            return error
