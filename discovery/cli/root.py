@@ -6,7 +6,7 @@ Exit codes: 0 success, 1 failure, 2 usage or configuration error. Click reports 
 
 import functools
 import gc
-import pkgutil
+import importlib
 import signal
 import sys
 from collections.abc import Iterator, Mapping
@@ -156,7 +156,8 @@ class _LazyCommands(Mapping[str, click.Command]):
     def __getitem__(self, name: str) -> click.Command:
         place, _ = entry(name)
         libraries.import_msgspec()
-        command: click.Command = pkgutil.resolve_name(f"discovery.{place}")
+        module, _, attribute = place.partition(":")
+        command: click.Command = getattr(importlib.import_module(f"discovery.{module}"), attribute)
         return command
 
     def __iter__(self) -> Iterator[str]:

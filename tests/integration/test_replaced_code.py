@@ -2,12 +2,16 @@
 
 import re
 import signal
+import subprocess
+import sys
 
 from discovery import mounts
 from discovery.api import routes
 from harness.cluster.cli import run_cli
 from harness.cluster.nodes import free_port
+from harness.cluster.releases import PREVIOUS, install, running_from, source_of
 from harness.cluster.secured import secured_cluster
+from harness.dev.tree import ROOT
 from harness.waiting import eventually
 
 # Notes each of our modules that a process loads after the file `replaced` has appeared, unless it started later.
@@ -68,3 +72,36 @@ def test_node_and_edge_load_nothing_after_they_have_started(tmp_path, monkeypatc
     watched = (tmp_path / "watched").read_text()
     assert {"discovery.node", "discovery.edge", "discovery.dns.worker"} <= set(watched.split())
     assert (tmp_path / "replaced").read_text() == ""
+
+
+def test_container_process_of_the_previous_release_finds_the_probe_that_it_loads_late(tmp_path):
+    """That is ``discovery.system.dns_probe``."""
+    script = f"""
+import os
+from discovery.network.process import stand_in
+os.replace("{tmp_path}/next/discovery", "{tmp_path}/discovery")
+stand_in.DNS_PORT = {free_port()}
+print(stand_in.answers("127.0.0.1"))
+"""
+    (tmp_path / "next").mkdir()
+    install(ROOT, tmp_path / "next")
+    install(source_of(PREVIOUS), tmp_path)
+
+    command = [*running_from(tmp_path), sys.executable, "-P", "-c", script]
+    assert subprocess.check_output(command, text=True) == "False\n"
+
+
+def test_container_process_loads_nothing_to_execute_itself_again(tmp_path):
+    """It does that on SIGHUP, which `discovery upgrade` sends after pip."""
+    config = tmp_path / "discovery.toml"
+    config.write_text('[containers]\noverlay = "10.210.0.0/16"\nprivate_projects = true\n')
+    script = """
+import os, sys
+from discovery.cli.daemon import overlay
+loaded = set()
+overlay.lock.acquire = lambda directory: None
+overlay.main.run = lambda directory: loaded.update(sys.modules) or True
+os.execv = lambda *_: print([name for name in sys.modules.keys() - loaded if name.startswith("discovery")])
+overlay.run()
+"""
+    assert subprocess.check_output([sys.executable, "-P", "-c", script, "--config", config], text=True) == "[]\n"

@@ -4,10 +4,10 @@ A host can belong to an *environment*, such as ``staging``. Its containers of th
 ``staging--shop``, and DNS gives its callers that namespace when they ask for ``shop``.
 """
 
-import hashlib
 import re
 from collections.abc import Iterable
 from typing import Final
+lazy import hashlib  # it is slow to load, and only a long name needs it
 
 SEPARATOR: Final = "--"
 NAME: Final = re.compile(r"(?=.{1,20}$)[a-z0-9]+(?:-[a-z0-9]+)*")

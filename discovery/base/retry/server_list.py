@@ -16,7 +16,6 @@ header of its response.
 """
 
 import contextlib
-import hashlib
 import itertools
 import math
 import re
@@ -24,6 +23,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final, Protocol
 from urllib.parse import urlsplit
+lazy import hashlib  # it is slow to load, and most commands compare no lists
 
 from discovery.base import limits
 from discovery.base.syntax import inputs

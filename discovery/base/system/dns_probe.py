@@ -7,20 +7,20 @@ import contextlib
 import selectors
 import socket
 import time
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, Final
+from collections.abc import Iterable, Sequence
+from typing import Final
 
 lazy import dnslib  # an idle container process needs no DNS library
 
 from discovery.base.system import netlink, process
-from discovery.base.traffic.name_servers import NameServer, of_agents
+from discovery.base.traffic.name_servers import Agent, NameServer, of_agents
 
 ATTEMPTS: Final = 6  # within the timeout, so that packet loss is not taken for a failure
 ASK_TIMEOUT_S: Final = 1.0
 _RESPONSE_BYTES_MAX: Final = 512
 
 
-def name_servers(agents: Iterable[Mapping[str, Any]]) -> list[NameServer]:
+def name_servers(agents: Iterable[Agent]) -> list[NameServer]:
     """Return the name servers that this host can address, given the list of ``GET /api/v1/agents``."""
     own: set[str] = set()
     with contextlib.suppress(OSError):  # without netlink, the other hosts can still be checked

@@ -1,10 +1,11 @@
 """The addresses at which the hosts of a cluster serve DNS, and which of them a client can use. No I/O."""
 
 import ipaddress
-from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
-from typing import Any, NamedTuple
+from collections.abc import Iterable, Iterator, Sequence, Set
+from typing import NamedTuple, Protocol
 
 from discovery.base.syntax import inputs
+lazy from discovery.base.traffic.hosts import HostNetwork
 
 
 class NameServer(NamedTuple):
@@ -19,6 +20,22 @@ class NameServer(NamedTuple):
     def address(self) -> str:
         """The address as ``IP:PORT``."""
         return inputs.join_host_port(self.ip, self.port)
+
+
+class Agent(Protocol):
+    """What the list of agents says about a host."""
+
+    @property
+    def name(self) -> str:
+        """The name of its node or edge."""
+
+    @property
+    def status(self) -> str:
+        """``alive`` or ``failed``."""
+
+    @property
+    def network(self) -> HostNetwork | None:
+        """Its addresses, if it reports them."""
 
 
 def of_listeners(
@@ -42,24 +59,24 @@ def of_listeners(
     return tuple(dict.fromkeys(published))
 
 
-def of_agents(agents: Iterable[Mapping[str, Any]], own: Set[str]) -> Iterator[NameServer]:
+def of_agents(agents: Iterable[Agent], own: Set[str]) -> Iterator[NameServer]:
     """Yield the name servers of the live agents for a client whose host has the addresses ``own``.
 
     A loopback, link-local or bridge address counts only on its own host. Elsewhere it means another server.
     """
     for agent in agents:
-        network = agent.get("network")
-        if agent["status"] != "alive" or not network:
+        network = agent.network
+        if agent.status != "alive" or network is None:
             continue
-        host_addresses = set(network.get("addresses", ()))
+        host_addresses = set(network.addresses)
         # A host that has only loopback reports no address. It is the client's host only if that has none either.
         is_local = host_addresses <= own if host_addresses else not own
 
-        for text in network.get("name_servers", ()):
+        for text in network.name_servers:
             ip, _, port = text.rpartition(":")
             try:
                 address = ipaddress.ip_address(ip.strip("[]"))
-                server = NameServer(agent["name"], str(address), inputs.port(port), is_local)
+                server = NameServer(agent.name, str(address), inputs.port(port), is_local)
             except ValueError, inputs.InvalidValue:
                 continue  # one host's report must not prevent the check of the others
             leads_here = address.is_loopback or server.ip in own

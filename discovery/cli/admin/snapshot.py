@@ -238,7 +238,7 @@ def _send_once(client: Client, path: str, body: BinaryIO | bytes, size: int) -> 
 def _print_restored(response: Response, as_json: bool) -> None:
     output.require_success(response, UNKNOWN_HINT if response.may_be_applied else "")
     restored = decoding.decode(response, Restored)
-    command = _undo_command(restored.undo)
+    command = _undo_command(restored.undo) if restored.undo else None  # the response to a repetition may lack it
     if as_json:
         output.print_json(decoding.document(response) | {"undo_command": command})
         return
@@ -247,7 +247,8 @@ def _print_restored(response: Response, as_json: bool) -> None:
         f"the cluster is now at revision {restored.revision} of history {restored.history}"
     )
     output.warn_of_restored_tokens(restored.tokens_to_review)
-    click.echo(f"To return to the state that this has replaced, run:\n  {command}")
+    if command:
+        click.echo(f"To return to the state that this has replaced, run:\n  {command}")
 
 
 def _undo_command(history: str) -> str:

@@ -195,12 +195,12 @@ def _check_firewall(facts: ClusterFacts) -> tuple[str, list[Blocked]]:
     }
     if config.id not in hosts:
         return "", []
-    return config.id, check.of_host(config, msgspec.to_builtins(facts.members), msgspec.to_builtins(facts.agents))
+    return config.id, check.of_host(config, facts.members, facts.agents)
 
 
 def _balancer(cluster: Cluster, server: str, configured: Sequence[str]) -> str:
     """Return the external URL if this client reaches the nodes through it, or else an empty string."""
-    entries = server_list.entries_of_json(msgspec.to_builtins(cluster.members))
+    entries = server_list.entries(cluster.members)
     external = server_list.external_urls(entries)
     if server in external:
         return server
@@ -243,7 +243,7 @@ def _collect_facts(own: Response, token: str, timeout_s: float, balancer: str = 
         if fleet.has_private_projects:
             settings = decoding.read_optional(node, f"{API}settings", ClusterSettings)
 
-    name_servers = dns_probe.name_servers(msgspec.to_builtins(_agents_to_query(cluster, all_agents, balancer)))
+    name_servers = dns_probe.name_servers(_agents_to_query(cluster, all_agents, balancer))
     facts = ClusterFacts(
         cluster=cluster,
         nodes=nodes,

@@ -1,8 +1,8 @@
 """The words that users guess for a command, and the suggestions for a mistyped one. No I/O."""
 
-import difflib
 from collections.abc import Collection, Sequence
 from typing import Final
+lazy import difflib
 
 _VERBS: Final = {"list": 0, "ls": 0, "get": 1, "show": 1, "delete": 2, "del": 2, "rm": 2, "remove": 2}
 _NOUNS: Final = {  # the commands that list, get and delete each kind of object

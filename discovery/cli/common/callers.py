@@ -3,7 +3,6 @@
 import contextlib
 import time
 from collections.abc import Callable, Collection, Iterable
-from http import HTTPStatus
 from typing import Final
 
 import click
@@ -52,8 +51,6 @@ def note_selected(client: http.Client, select: Callable[[list[CallView]], list[C
     if click.get_current_context().params.get("as_json"):  # no person reads this
         return
     response = read_briefly(client, PATH, **query)
-    if response is not None and response.status == HTTPStatus.NOT_FOUND:
-        return
     if (body := decoding.decode_optional(response, Calls)) is None:
         output.hint(UNKNOWN)
         return

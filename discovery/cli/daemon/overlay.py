@@ -153,9 +153,9 @@ def run(file: Path) -> None:
     except OSError as error:
         output.fail(str(error), hint="start the daemon first, and run this as root")
 
+    arguments = overlay_runner.command(file)  # loads its code now: by the restart, pip may have replaced it
     must_restart = main.run(directory)
     if must_restart:
-        arguments = overlay_runner.command(file)
         os.execv(arguments[0], arguments)  # noqa: S606
 
 

@@ -4,8 +4,6 @@ import asyncio
 import contextlib
 from typing import Final
 
-import msgspec
-
 from discovery.api.schema.responses.agents import Agents, AgentView
 from discovery.base.system import dns_probe
 from discovery.base.traffic.name_servers import NameServer
@@ -19,11 +17,11 @@ TIMEOUT_S: Final = 2.0
 async def find_edges(target: TargetCluster, plan: FaultPlan) -> None:
     """Set ``target.edges`` and ``target.unqueried_edges``. Raises :class:`ClusterError` if the plan is wrong."""
     agents: list[AgentView] = []
-    with contextlib.suppress(*API_ERRORS):  # not every server lists agents
+    with contextlib.suppress(*API_ERRORS):  # the token may lack the permission
         listed = (await target.get(target.urls[0], "/api/v1/agents", Agents, READ_TIMEOUT)).agents
         agents = [agent for agent in listed if agent.role == "edge" and agent.status == "alive"]
     configured = [NameServer(name, *planned_address(f"edges.{name}", text)) for name, text in plan.edges.items()]
-    published = sorted(dns_probe.name_servers(msgspec.to_builtins(agents)), key=lambda server: not server.is_local)
+    published = sorted(dns_probe.name_servers(agents), key=lambda server: not server.is_local)
     failures = await asyncio.to_thread(dns_probe.failures, configured + published, TIMEOUT_S)
 
     edges: dict[str, tuple[str, int]] = {}

@@ -42,7 +42,7 @@ class RealServices:
     async def read(self) -> AtRisk:
         """Read the current instances and sessions."""
         url = self._target.urls[0]
-        with contextlib.suppress(*API_ERRORS):  # not every server has this route
+        with contextlib.suppress(*API_ERRORS):  # the reads below report a cluster that fails
             identity = await self._target.get(url, "/api/v1/whoami", Whoami, READ_TIMEOUT)
             if "read" not in identity.everywhere:
                 self.unknown["permission"] = (

@@ -729,9 +729,9 @@ def inspect_host(facts: Facts, resolver: Resolver, timeout_s: float = LOOKUP_TIM
     has_failed = control_lookup is not None and not control_lookup.addresses
 
     nodes = {node.id for node in facts.nodes}
-    known = dns_probe.name_servers(msgspec.to_builtins(facts.agents))
-    members = msgspec.to_builtins(facts.cluster.members) if facts.cluster else []
-    external = server_list.external_urls(server_list.entries_of_json(members))
+    known = dns_probe.name_servers(facts.agents)
+    members = facts.cluster.members if facts.cluster else []
+    external = server_list.external_urls(server_list.entries(members))
     own_edge = tuple(server for server in known if external and server.is_local and server.host not in nodes)
     may_use_nodes = not own_edge and facts.server not in external  # a load balancer passes on only the API
     servers = []

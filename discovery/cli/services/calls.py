@@ -33,8 +33,6 @@ def calls(service: str | None, namespace: str, as_json: bool, client: http.Clien
     only_namespace = namespace.lower() if is_given("namespace") else None
     query = callers.narrowing([target]) if target else {"namespace": only_namespace}
     response = client.get(http.with_query(callers.PATH, query))
-    if response.status == HTTPStatus.NOT_FOUND:
-        output.fail(f"{response.server}, or the node behind it, is too old to count calls", hint="upgrade the cluster")
     body = decoding.decode(output.require_success(response), Calls)
     rows = body.calls
     if target and not rows and client.get(target.path()).status == HTTPStatus.NOT_FOUND:

@@ -1,5 +1,7 @@
 """The responses about issuers, which the routes encode and the commands decode."""
 
+from typing import Any
+
 import msgspec
 
 
@@ -11,7 +13,7 @@ class IssuerView(msgspec.Struct):
     audience: str
     allow: tuple[str, ...]
     ttl: float
-    key_ids: list[str | None]
+    key_ids: list[Any]  # as in the issuer's JWKS, which may have numbers
     keys_url: str | None
     revoked: int | msgspec.UnsetType = msgspec.UNSET  # in the response to a change
     ignored_keys: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET  # likewise: why keys were left out

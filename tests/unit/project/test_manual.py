@@ -156,7 +156,8 @@ def test_architecture_page_opens_with_every_folder_and_those_in_it():
     tree = text_of(DOCS / "internals/architecture.md").removeprefix("# Architecture\n\n```\n").partition("```")[0]
     entries = re.split(r"\n(?! {4})", tree.replace("discovery/\n", "").strip())
     listed = {(entry.split()[0][:-1], name) for entry in entries for name in re.findall(r"(\w+)/", entry)}
-    packages = {relative(path.parent).removeprefix("discovery/") for path in product_files()} - {"discovery"}
+    packages = {relative(path.parent).removeprefix("discovery/") for path in product_files() if path.stem == "__init__"}
+    packages.remove("discovery")
     assert listed == {(parts[0], parts[:2][-1]) for parts in (package.split("/") for package in packages)}
 
 

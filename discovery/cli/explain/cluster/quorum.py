@@ -60,7 +60,7 @@ def check_floor(facts: ClusterFacts) -> Iterator[Finding]:
 
 
 def is_refused(edge: AgentView, facts: ClusterFacts) -> bool:
-    """Return whether nodes refuse an edge for its version. Those of the previous release do not."""
+    """Return whether nodes refuse an edge for its version. Those at the floor have a lower floor themselves."""
     has_floor = any((member.level or 0) > feature_levels.FLOOR for member in facts.members)
     return has_floor and feature_levels.is_below_floor(edge.version)
 

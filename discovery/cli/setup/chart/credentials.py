@@ -64,6 +64,7 @@ def _update_token(node: Client, name: str, secret: Field, allow: list[str]) -> N
 
 def _update_issuer(node: Client, name: str, login: dict[str, Any]) -> None:
     """Trust the keys that sign service account tokens, or stop that if the chart's login is off."""
+    # The type of this response belongs to the integration, which the core must not import.
     issuers = {each["name"]: each for each in registry(node, "GET", path("issuers")).json()["issuers"]}
     stored = issuers.get(name, {})
     if not login["enabled"]:

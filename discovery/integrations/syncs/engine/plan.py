@@ -128,6 +128,8 @@ def unfinished(actual: ActualState) -> ManagedSettings | None:
 
 def _target(wanted: ManagedSettings | None, actual: ActualState) -> ManagedSettings:
     """Return the settings that follow from all claims, once the owner's claim is ``wanted``."""
+    if any(claim.settings is None for claim in actual.other_claims):
+        return actual.settings.managed  # a claim that an old release has stored does not say what its owner wants
     claims = list(actual.other_claims)
     if wanted is not None:
         claims.append(Claim(wanted, actual.claim.create_revision if actual.claim else NEWEST_CLAIM, 0))

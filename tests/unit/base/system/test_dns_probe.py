@@ -5,9 +5,12 @@ from concurrent.futures import ThreadPoolExecutor
 
 import dnslib
 import pytest
+from msgspec.structs import replace
 
 from discovery.base.system import dns_probe
+from discovery.base.traffic.hosts import HostNetwork
 from discovery.base.traffic.name_servers import NameServer, of_agents, of_listeners
+from harness.api import cluster_views as views
 
 
 @pytest.fixture
@@ -57,8 +60,8 @@ def test_wildcard_is_published_only_as_an_address_that_the_host_has():
 
 def test_private_addresses_are_queried_only_from_their_own_host():
     servers = ["127.0.0.1:53", "172.17.0.1:53", "10.0.0.1:53", "example.com:53", "10.0.0.1:x", "10.9.9.9:53"]
-    agent = {"name": "e1", "status": "alive", "network": {"addresses": ["10.0.0.1"], "name_servers": servers}}
+    agent = views.agent("e1", network=HostNetwork(addresses=("10.0.0.1",), name_servers=tuple(servers)))
     assert [each.address for each in of_agents([agent], {"10.0.0.1", "172.17.0.1"})] == servers[:3]
     assert list(of_agents([agent], {"10.0.0.2", "172.17.0.1"})) == [NameServer("e1", "10.0.0.1", 53)]
-    assert not list(of_agents([agent | {"status": "failed"}], {"10.0.0.1"}))
-    assert not list(of_agents([agent | {"network": None}], {"10.0.0.1"}))
+    assert not list(of_agents([replace(agent, status="failed")], {"10.0.0.1"}))
+    assert not list(of_agents([replace(agent, network=None)], {"10.0.0.1"}))

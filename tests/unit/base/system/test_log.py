@@ -31,7 +31,9 @@ def logged() -> Iterator[Callable[[str, str], io.StringIO]]:
 
 def test_text_line_has_time_level_origin_message_and_fields(logged: Callable[[str], io.StringIO]) -> None:
     stream = logged("text")
-    logging.getLogger("discovery.raft").info("peer %s connected", "n2", extra={"peer": "n2", "why": "it dialed"})
+    logging.getLogger("discovery.cluster.raft").info(
+        "peer %s connected", "n2", extra={"peer": "n2", "why": "it dialed"}
+    )
     time, rest = stream.getvalue().split(" ", 1)
     assert time.endswith("Z")
     assert "T" in time

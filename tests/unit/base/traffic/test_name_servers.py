@@ -1,12 +1,15 @@
 """The DNS addresses that hosts publish, and which of them a client uses."""
 
 import pytest
+from msgspec.structs import replace
 
+from discovery.base.traffic.hosts import HostNetwork
 from discovery.base.traffic.name_servers import NameServer, of_agents, of_listeners
+from harness.api import cluster_views as views
 
 
 def agent(addresses, *servers):
-    return {"name": "e1", "status": "alive", "network": {"addresses": addresses, "name_servers": servers}}
+    return views.agent("e1", network=HostNetwork(addresses=tuple(addresses), name_servers=servers))
 
 
 def test_wildcard_falls_back_to_loopback_and_is_published_once():
@@ -16,7 +19,7 @@ def test_wildcard_falls_back_to_loopback_and_is_published_once():
 
 def test_unusable_reports_do_not_hide_later_ones():
     good = agent(["fd00::1"], "nonsense", "[fd00::1]:0", "[fd00::1]:53")
-    agents = [good | {"status": "left"}, good | {"network": {"has_overlay": True}}, good]
+    agents = [replace(good, status="left"), replace(good, network=HostNetwork(has_overlay=True)), good]
     assert list(of_agents(agents, {"10.0.0.2"})) == [NameServer("e1", "fd00::1", 53)]
 
 

@@ -246,3 +246,10 @@ def test_restore_into_a_non_empty_cluster_prints_the_server_error(
     result = cli("snapshot", "restore", str(file))
     assert result.exit_code == 1
     assert "not empty, it holds 1 key(s) (409" in result.output
+
+
+def test_restore_prints_no_undo_command_without_a_history(cli: Cli, server: Any, data: bytes, file: Path) -> None:
+    file.write_bytes(data)
+    server.respond_with((200, RESTORED | {"undo": ""}))
+    result = cli("snapshot", "restore", str(file), "--json")
+    assert json.loads(result.output)["undo_command"] is None

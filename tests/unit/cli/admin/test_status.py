@@ -16,7 +16,10 @@ from discovery.base.conditions import Condition
 from discovery.base.feature_levels import REMEDY
 from discovery.base.traffic import marks
 from discovery.cli.admin import status
+from discovery.cli.explain.cluster.facts import ClusterFacts
 from discovery.cli.root import group
+from discovery.cli.setup.firewall import check
+from discovery.cli.setup.layout import Layout
 from harness.api import cluster_views as views
 from harness.fakes import http_server
 
@@ -307,3 +310,15 @@ def test_silent_nodes_get_their_full_timeout_only_behind_a_slow_link(
     cli("status")
 
     assert ids == probed
+
+
+def test_root_on_a_host_of_the_cluster_checks_its_firewalls(tmp_path, monkeypatch):
+    layout = Layout(tmp_path, tmp_path / "data")
+    layout.config.write_text(f'id = "n1"\ndata_dir = "{layout.data_dir}"\n')
+    monkeypatch.setattr(status, "default_layout", lambda **_: layout)
+    monkeypatch.setattr("os.geteuid", lambda: 0)
+    monkeypatch.setattr(check, "of_host", lambda _, members, agents: [members[0].raft, agents[0].address])
+    member, agent = views.member("n1"), views.agent("n1")
+    facts = ClusterFacts(views.cluster(members=[member]), [], agents=[agent])
+
+    assert status._check_firewall(facts) == ("n1", [member.raft, agent.address])

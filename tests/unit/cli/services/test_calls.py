@@ -122,15 +122,6 @@ def test_reason_and_kind_of_caller_of_a_newer_server_are_printed(server, cli):
     assert "hidden service" in result.stdout
 
 
-def test_old_server_is_named_as_the_cause(server, cli):
-    server.respond_with(NOT_FOUND)
-
-    result = cli("calls", "db.shop")
-
-    assert result.exit_code == 1
-    assert "too old to count calls" in result.stderr
-
-
 @pytest.mark.parametrize(
     ("arguments", "fields", "opening"),
     [
@@ -197,7 +188,6 @@ def test_drain_names_each_caller_once_and_the_latest_first(server, cli):
     ("response", "stderr"),
     [
         (answer(), ""),
-        (NOT_FOUND, ""),
         ((503, {}), f"hint: {callers.UNKNOWN}\n"),
         ((403, {}), f"hint: {callers.UNKNOWN}\n"),
         ((200, b"<html>"), f"hint: {callers.UNKNOWN}\n"),

@@ -21,7 +21,7 @@ from discovery.integrations.syncs.kubernetes.export.writer import Exporter
 STATUS_INTERVAL_S: Final = 0.5
 REPORT_INTERVAL_S: Final = 2.0
 """The shortest time between two reports. Each is a write to the registry, and most registrations change the count."""
-LAYOUT: Final = 2  # replicas of the previous release would write other objects if this one announced less
+LAYOUT: Final = 2  # the version of the exported objects, which the stored announcement names
 
 
 class ExportStatus:

@@ -894,7 +894,7 @@ def test_fields_that_only_operators_set_are_kept(world: World) -> None:
     assert world.registry.settings() == theirs
 
 
-def test_stored_claims_without_settings_are_taken_over_or_ignored(world: World) -> None:
+def test_stored_claims_without_settings_are_taken_over_or_respected(world: World) -> None:
     for owner, name in (("blue", "web"), ("blue", "gone"), ("green", "db")):
         world.registry.apply(command.Put(f"sync/kubernetes/{owner}/service/default/{name}", b""))
         world.registry.apply(command.SetService(model.Service("default", name, "virtual", ("10.96.0.9",))))
@@ -903,7 +903,7 @@ def test_stored_claims_without_settings_are_taken_over_or_ignored(world: World) 
     world.start()
     world.run(3)
     addresses = [world.registry.settings(name).virtual_ips for name in ("web", "gone", "db")]
-    assert addresses == [("10.96.0.1",), (), ("10.96.0.1",)]
+    assert addresses == [("10.96.0.1",), (), ("10.96.0.9",)]
 
 
 def test_instance_of_another_client_with_the_same_id_is_not_overwritten(world: World) -> None:
