@@ -140,7 +140,7 @@ slow-list: $(STAMP)
 	@$(PYTEST) -q -m "$(PORTABLE)" -n $(QUICK_WORKERS) $(BY_FILE) --update-slow-list $(or $(T),$(CPU_BOUND))
 
 # The layers and the further programs that some test files need.
-needs = $(shell $(PYTHON) tests/harness/dev/needs.py $(1))
+needs = $(shell PYTHONPATH=tests $(PYTHON) -P -m harness.dev.needs $(1))
 
 test-setup: packages clients programs $(STAMP).compiled
 

@@ -45,7 +45,7 @@ class Process(NamedTuple):
 
 
 SERVER = (
-    "pysyncobj prometheus_client discovery.api "
+    "pysyncobj prometheus_client discovery.api.http discovery.api.request "
     "discovery.cluster.raft discovery.cluster.registry discovery.cluster.store"
 )
 EVENT_LOOP = "aiohttp asyncio uvloop"

@@ -162,7 +162,8 @@ def test_architecture_page_opens_with_every_folder_and_those_in_it():
 
 
 def test_make_targets_in_pages_exist():
-    targets = set(re.findall(r"^([a-z-]+):", text_of(ROOT / "Makefile"), re.M))
+    rules = re.findall(r"^([a-z -]+)%?:", text_of(ROOT / "Makefile"), re.M)
+    targets = {target for rule in rules for target in rule.split()}
     mentioned = {name for page in pages() for name in re.findall(MAKE_COMMAND, text_of(page), re.M)}
     assert {"run", "test"} <= mentioned <= targets
 
