@@ -594,7 +594,7 @@ class Collector:
             id = found.instance or found.host
             if is_instance_id(id) and (instance := self._get(f"{path}/{id}", InstanceView)):
                 sample.append(instance)
-        facts.instances += {instance.id: mirrors.qualified(instance) for instance in sample}.values()
+        facts.instances += {instance.id: mirrors.qualified(instance, self.originals) for instance in sample}.values()
 
     def _selection(self) -> None:
         """Read the instances that the policy selects, and then its effect on those that are listed."""
@@ -613,8 +613,11 @@ class Collector:
         facts.selection = self._get(path, Selection, "the selection", limit=INSTANCES_MAX, **query)
         if facts.selection is None:
             return
+        groups = []
         for group in facts.selection.groups:
-            group.instances = list(map(mirrors.qualified, group.instances))
+            qualified = [mirrors.qualified(instance, self.originals) for instance in group.instances]
+            groups.append(self.originals.replace(group, instances=qualified))
+        facts.selection = self.originals.replace(facts.selection, groups=groups)
         known = {instance.id for instance in facts.instances}  # these have the registered addresses
         facts.instances += {each.id: each for each in facts.selected if each.id not in known}.values()
         site = facts.selection.site or ""

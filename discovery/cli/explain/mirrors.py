@@ -2,8 +2,6 @@
 
 from collections.abc import Iterator
 
-import msgspec
-
 from discovery.api.schema.responses.instances import InstanceView
 from discovery.base.model import Instance
 from discovery.base.naming import sites
@@ -12,13 +10,14 @@ from discovery.base.text import brief
 from discovery.base.traffic import selection
 from discovery.cli.explain import instances
 from discovery.cli.explain.facts import Facts, Finding
+from discovery.cli.explain.originals import Originals
 lazy from discovery.api.schema.views import host_label  # loads the HTTP server, which only other sites need
 
 _STALE_REMEDY = "Run discovery sync status. The last known instances are kept for the sync's --keep-stale."
 
 
-def qualified(instance: InstanceView) -> InstanceView:
-    """Return an instance of a mirror namespace with its DNS names and the ID ``ID@SITE``.
+def qualified(instance: InstanceView, originals: Originals) -> InstanceView:
+    """Return an instance of a mirror namespace with its ``site``, its DNS names and the ID ``ID@SITE``.
 
     Sites often use the same IDs. A local instance is returned unchanged.
     """
@@ -29,7 +28,7 @@ def qualified(instance: InstanceView) -> InstanceView:
     label = host_label(spec)
     name = f"{spec.service}.{namespace}.svc.{sites.CLUSTERSET_ZONE}"
     id = f"{instance.id}{sites.SEPARATOR}{site}"
-    return msgspec.structs.replace(instance, id=id, dns=(name, f"{label}.{site}.{name}"))
+    return originals.replace(instance, {"site": site}, id=id, dns=(name, f"{label}.{site}.{name}"))
 
 
 def diagnose(facts: Facts, resolves: bool | None) -> Iterator[Finding]:

@@ -22,10 +22,15 @@ class Originals:
         self._bodies.append((view, body))
         return view
 
-    def replace[View: msgspec.Struct](self, view: View, **changes: object) -> View:
-        """Return a changed copy of a part of a body, which keeps the unknown fields of that part."""
+    def replace[View: msgspec.Struct](
+        self, view: View, added: Mapping[str, object] = frozendict(), /, **changes: object
+    ) -> View:
+        """Return a changed copy of a part of a body, which keeps the unknown fields of that part.
+
+        Never change a part itself. ``added`` has further fields that only the document gets.
+        """
         copy = msgspec.structs.replace(view, **changes)
-        self._copies.append((copy, view, changes))
+        self._copies.append((copy, view, {**changes, **added}))
         return copy
 
     def document(self, report: object) -> object:
@@ -35,7 +40,8 @@ class Originals:
         for view, body in self._bodies:
             sent.update(_objects(view, msgspec.json.decode(body)))
         for copy, view, changes in self._copies:
-            sent[id(copy)] = {**sent[id(view)], **changes}
+            changed = {name: _to_json(value, sent) for name, value in changes.items()}
+            sent[id(copy)] = {**sent[id(view)], **changed}
         return _to_json(report, sent)
 
 
