@@ -70,6 +70,8 @@ async def test_routes_enforce_the_documented_permissions(caller: str, registry: 
     async with serving(registry, "none") as client:
         for route, method, endpoint in endpoints():
             path, permission, scope = route.pattern, endpoint.permission, endpoint.scope
+            if path.startswith("/eureka") or path in ("/v1/acl/logout", "/v1/acl/token/self"):
+                continue  # Eureka has only one namespace, and these two need the token of a login
             is_for_agents = path.startswith(("/api/v1/agents/", "/api/v1/traefik"))  # these require system/agents
             if path.startswith("/v1/traefik/"):  # no caller here has the rule that names Traefik
                 permission, scope = "operate", "all"

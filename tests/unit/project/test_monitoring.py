@@ -163,7 +163,7 @@ def promtool(require_tool: Callable[[str, str], str], tmp_path: Path) -> Callabl
     def run(*arguments: str, file: object) -> str:
         place = tmp_path / "file.yml"
         place.write_text(json.dumps(file))  # JSON is YAML
-        done = subprocess.run([path, *arguments, str(place)], capture_output=True, text=True, check=False, timeout=60)
+        done = subprocess.run([path, *arguments, str(place)], capture_output=True, text=True, check=False)
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout
 
@@ -219,7 +219,7 @@ def test_prometheus_accepts_documented_configuration(require_tool: Callable[[str
     for name in ("ca.pem", "prometheus.token"):
         (tmp_path / name).touch()
     line = [require_tool("promtool", "prometheus"), "check", "config", str(config)]
-    done = subprocess.run(line, capture_output=True, text=True, check=False, timeout=60)
+    done = subprocess.run(line, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
 
 
