@@ -9,9 +9,9 @@ from h2.connection import H2Connection
 from h2.events import ConnectionTerminated, DataReceived, StreamEnded, StreamReset
 from h2.settings import SettingCodes
 
-from discovery.integrations.envoy.xds.messages import ENDPOINTS
-from discovery.integrations.envoy.xds.server import AGGREGATED
 from harness.cluster.nodes import HOST
+lazy from discovery.integrations.envoy.xds.messages import ENDPOINTS
+lazy from discovery.integrations.envoy.xds.server import AGGREGATED
 
 WINDOW_BYTES: Final = 256 * 2**20  # Envoy's default
 

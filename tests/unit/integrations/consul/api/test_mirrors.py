@@ -19,13 +19,14 @@ from discovery.base.reserved_keys.catalog_names import mirror_id
 from discovery.cluster.catalog.active_checks import StoredChecks
 from discovery.cluster.catalog.index import CatalogIndex, MirrorIndex
 from discovery.cluster.store import Store
-from discovery.integrations.syncs.consul import convert, handover_plan, objects
-from discovery.integrations.syncs.consul.handover_plan import Registrations
 from harness.api.cluster_wide_ids import store_service
+from harness.api.mounted import is_mounted
 from harness.api.registry import MemoryRegistry
 from harness.api.server import serving
 from harness.scale import scaled
 from harness.waiting import until
+lazy from discovery.integrations.syncs.consul import convert, handover_plan, objects
+lazy from discovery.integrations.syncs.consul.handover_plan import Registrations
 
 SERF = MirroredCheck("serfHealth", "Serf Health Status", "passing", of_node=True)
 OWN = MirroredCheck("service:w1", "Service 'Web' check", "passing")
@@ -408,6 +409,7 @@ async def test_takeover_keeps_overridden_tags(h1: Any, registry: Any) -> None:
             assert (await get(h1, f"agent/service/{id}"))["Tags"] == expected
 
 
+@pytest.mark.skipif(not is_mounted("syncs"), reason="the syncs have been removed")
 @pytest.mark.parametrize("status", ["passing", "warning"])
 @pytest.mark.parametrize(
     "fields",

@@ -4,9 +4,10 @@ import pytest
 
 from discovery.base.model import Port
 from discovery.dns.zone.settings import DnsSettings
-from discovery.integrations.syncs.consul import copies, objects
-from discovery.integrations.syncs.consul.convert import CopiedServices
+from harness.api.mounted import is_mounted
 from harness.fakes.dns_case import Case, Registry, check, responder
+lazy from discovery.integrations.syncs.consul import copies, objects
+lazy from discovery.integrations.syncs.consul.convert import CopiedServices
 
 
 async def assert_port(client, registry, port):
@@ -28,6 +29,7 @@ def native(name, port, protocol="tcp"):
     return {"name": name, "port": port, "protocol": protocol}
 
 
+@pytest.mark.skipif(not is_mounted("syncs"), reason="the syncs have been removed")
 @pytest.mark.parametrize(
     ("ports", "expected"),
     [
@@ -62,6 +64,7 @@ async def test_native_instance_lists_its_ports_if_it_has_several(client):
 ADMIN, HTTP = {"Name": "admin", "Port": 9000}, {"Name": "http", "Port": 8080}
 
 
+@pytest.mark.skipif(not is_mounted("syncs"), reason="the syncs have been removed")
 @pytest.mark.parametrize("ids", ["agent", "cluster"])
 @pytest.mark.parametrize(
     ("fields", "expected"),
