@@ -273,20 +273,24 @@ class Server:
         """Periodically end unacknowledged streams, streams on a stale node, and idle or dead connections."""
         while True:
             await asyncio.sleep(TICK_S)
-            self.cache.review_marks()  # the host's view does that for local clients
-            now = self.now()
-            for call, stream in list(self._streams.items()):
-                is_new = now - stream.opened < limits.XDS_STALE_S_MAX
-                stale = None if is_new else self.stale_error(stream)
-                if self._registry.removal:
-                    call.end(GrpcError(Code.UNAVAILABLE, self._registry.removal, "shutdown"))
-                elif stale is not None:
-                    call.end(stale)
-                elif stream.ack_overdue(now):
-                    text = f"no ACK or NACK received within {limits.XDS_ANSWER_S_MAX:.0f} s"
-                    call.abort(GrpcError(Code.RESOURCE_EXHAUSTED, text, "slow_reader"))
-            for connection in self._all_connections():
-                _check_idle(connection, now)
+            self._check_clients()
+
+    def _check_clients(self) -> None:
+        # Inside `watch`, the variables of these loops would keep the last client in memory after it has left.
+        self.cache.review_marks()  # the host's view does that for local clients
+        now = self.now()
+        for call, stream in list(self._streams.items()):
+            is_new = now - stream.opened < limits.XDS_STALE_S_MAX
+            stale = None if is_new else self.stale_error(stream)
+            if self._registry.removal:
+                call.end(GrpcError(Code.UNAVAILABLE, self._registry.removal, "shutdown"))
+            elif stale is not None:
+                call.end(stale)
+            elif stream.ack_overdue(now):
+                text = f"no ACK or NACK received within {limits.XDS_ANSWER_S_MAX:.0f} s"
+                call.abort(GrpcError(Code.RESOURCE_EXHAUSTED, text, "slow_reader"))
+        for connection in self._all_connections():
+            _check_idle(connection, now)
 
 
 def _check_idle(connection: Connection, now: float) -> None:

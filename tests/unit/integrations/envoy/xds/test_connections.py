@@ -272,3 +272,18 @@ async def test_closed_connection_leaves_no_reference_cycle(xds: Any, freed: Any,
     envoy.writer.close()
     await freed(lambda obj: type(obj).__name__ in ("Connection", "GrpcCall", "Stream", "EndpointSubscription"))
     await freed(lambda obj: isinstance(obj, H2Connection) and obj is not envoy.http)
+
+
+async def test_periodic_check_does_not_keep_a_closed_connection(
+    xds_for: Any, freed: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("discovery.integrations.envoy.xds.server.TICK_S", 0.01)
+    async with xds_for("read:*") as xds:
+        envoy = await xds.envoy()
+        envoy.send(ENDPOINTS, "web.default")
+        envoy.accept(await envoy.receive(), "web.default")
+        await envoy.receives_nothing()
+        xds.now += limits.XDS_SILENT_S_MAX
+        await envoy.read_frames()  # a PING, so the check has visited the stream and its connection
+        envoy.writer.close()
+        await freed(lambda obj: type(obj).__name__ in ("Connection", "GrpcCall", "Stream"))
