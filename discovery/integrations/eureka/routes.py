@@ -4,13 +4,10 @@
 of its local clients then treat it like a native request.
 """
 
-import logging
-import time
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
 from urllib.parse import parse_qsl
-from weakref import WeakKeyDictionary
 
 from aiohttp import hdrs, web
 from msgspec.structs import replace
@@ -18,8 +15,6 @@ from msgspec.structs import replace
 from discovery.api.agents import holds, instance_status
 from discovery.api.handlers import instances
 from discovery.api.http.body import read_body
-from discovery.api.http.log_limit import REASON_CHARS_MAX, LogLimit
-from discovery.api.request.application import Application
 from discovery.api.request.context import Call
 from discovery.api.request.facts import Fact
 from discovery.api.request.router import Endpoint, Route
@@ -32,14 +27,11 @@ from discovery.base.model import InstanceRecord
 from discovery.base.reserved_keys import catalog_names
 from discovery.base.traffic.holds import withholding
 from discovery.cluster.registry import tracker_meta
-from discovery.integrations.eureka import fetches, formats, mapping, usable
-
-logger: Final = logging.getLogger(__name__)
+from discovery.integrations.eureka import fetches, formats, mapping, refusals, usable
 
 _BASES: Final = ("/eureka/", "/eureka/v2/", "/eureka/namespaces/{namespace}/")
 _LOST_LEASE: Final = 1  # a registration that names any lease counts as the same process, and so keeps a drain
 _METADATA_ATTEMPTS: Final = 5
-_refusals: Final[WeakKeyDictionary[Application[Call], LogLimit]] = WeakKeyDictionary()
 
 Handler = Callable[[Call], Awaitable[web.StreamResponse]]
 
@@ -193,22 +185,8 @@ async def _handle(handler: Handler, call: Call) -> web.StreamResponse:
         return await _translate(handler, call)
     except RegistryError as error:
         if error.status < 500:
-            _log_refusal(call, error)
+            refusals.log(call, error)
         raise
-
-
-def _log_refusal(call: Call, error: RegistryError) -> None:
-    refusals = _refusals.setdefault(call.app, LogLimit())
-    if refusals.admit(time.monotonic()):
-        field = error.errors[0].field if error.errors else ""
-        fields = {
-            "application": codec.excerpt(call.parameters.get("app", "")),
-            "field": codec.excerpt(field.removeprefix(f"meta.{mapping.PREFIX}")),
-            "client": call.source,
-            "error": error.detail[:REASON_CHARS_MAX],
-            "total": refusals.total,
-        }
-        logger.warning("refused a Eureka request", extra=fields)
 
 
 async def _translate(handler: Handler, call: Call) -> web.StreamResponse:
