@@ -59,7 +59,7 @@ class Admission:
     def target(self, request: web.BaseRequest, is_forwarded: bool, now: float) -> tuple[str, str]:
         """Admit a request to the router, and return the raw path and query of its target (RFC 9112 section 3.2)."""
         if self._rate_limiter is not None and not is_forwarded:
-            self._rate_limiter.check(connection_of(request).peer, now)
+            self._rate_limiter.check(self.callers.rate_key(request), now)
 
         raw = request.raw_path
         if request.version not in _VERSIONS:  # the parser accepts 0.9 and 2.0
@@ -70,7 +70,8 @@ class Admission:
             raise BadRequest("a request must have exactly one Host header (RFC 9112 section 3.2)")
         if not raw.startswith("/") and raw != "*":
             raw = self._origin_form(raw)
-        self._guard.check(request.headers)
+        proxy = self.callers.trusted_proxy(request) if hdrs.ORIGIN in request.headers else ""
+        self._guard.check(request.headers, proxy)
 
         path, _, query = raw.partition("?")
         return path, query
@@ -111,7 +112,7 @@ class Admission:
         needs_trust = self._is_member or self._rate_limiter is not None
         trusted = needs_trust and await callers.is_from_edge(call, self.authorizer)
         if self._rate_limiter is not None:
-            client = connection.peer
+            client = self.callers.rate_key(call.request)
             if trusted:  # each client of an edge has its own limit
                 address, *_ = callers.described_client(call)
                 client += f" {client_of(address)}"
@@ -124,7 +125,7 @@ class Admission:
         needs_leader = call.request.method not in ("GET", "HEAD") and Fact.NEEDS_NO_LEADER not in call.facts
         if needs_leader and self._is_cut_off():
             raise NotApplied("this node has no leader, and nothing was changed; retry")
-        call.forwarded = await callers.forwarded_caller(call, trusted, self.callers.uses_balancer(call.request))
+        call.forwarded = await callers.forwarded_caller(call, trusted)
         return self._stricter_authorizers.get(headers.get(callers.ANONYMOUS, ""), self.authorizer)
 
     def _is_cut_off(self) -> bool:

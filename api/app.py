@@ -75,6 +75,7 @@ class ApiSettings(msgspec.Struct, frozen=True):
         dns_addresses: the addresses on which this host serves DNS, ``IP:PORT``.
         is_unit: whether this daemon runs as ``discovery.service``.
         balancers: the current and the earlier external URLs.
+        trusted_proxies: the networks of the HTTP proxies that may name their clients.
         replaced_states: where a node saves what a restore replaces.
     """
 
@@ -95,6 +96,7 @@ class ApiSettings(msgspec.Struct, frozen=True):
     definition_errors: Callable[[], int] = lambda: 0
     is_unit: bool = False
     balancers: tuple[str, ...] = ()
+    trusted_proxies: tuple[str, ...] = ()
     replaced_states: ReplacedStates | None = None
 
 
@@ -141,7 +143,7 @@ class App:
 
         self.tokens = TokenIndex(lambda: registry.store.token_table, settings.own)
         self.authorizer: Final = make_authorizer(registry, settings.anonymous, settings.own, self.tokens)
-        self._callers: Final = callers.Callers(now, settings.balancers)
+        self._callers: Final = callers.Callers(lambda: self.agent, now, settings.balancers, settings.trusted_proxies)
         self.dispatcher: Final = self._make_dispatcher(settings, now)
 
         self.node_metrics: list[Callable[[], Iterable[Sample]]] = []
@@ -183,7 +185,11 @@ class App:
         """Identify the client of a request, and the agent that it called. Raises NotApplied."""
         if call.forwarded is not None:
             return callers.require_registered(call.forwarded)
-        return self._callers.direct(call, self.agent)
+        return self._callers.direct(call.request)
+
+    def direct_caller(self, call: Call) -> Caller:
+        """Identify the client or edge that sent a request to this process."""
+        return self._callers.direct(call.request)
 
     def rejects_anonymous_reads(self) -> bool:
         """Return whether every read needs a token."""

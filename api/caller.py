@@ -1,4 +1,4 @@
-"""Identify the client of a request and the agent that it called, also if an edge forwarded the request.
+"""Identify the client of a request and the agent that it called, also if an edge or a proxy forwarded the request.
 
 An edge describes its client in ``X-Registry-Client`` and the headers below. A node believes them only if the edge's
 own token may speak for the edge that they name. See ``docs/edge.md``.
@@ -10,18 +10,20 @@ from ipaddress import ip_address
 from typing import Final, get_args
 
 from aiohttp import hdrs, web
+from msgspec.structs import replace
 from multidict import istr
 
 from discovery.api.auth import Authorizer
+from discovery.api.http import proxies
 from discovery.api.http.problem import BadRequest
-from discovery.api.http.server import connection_of
+from discovery.api.http.server import client_of, connection_of
 from discovery.api.request.client_place import HostNetworks
 from discovery.api.request.context import CLIENT, Call
 from discovery.api.request.token_access import AGENT_RULE, speaks_for
 from discovery.base.errors import Forbidden, NotApplied, Unauthorized
-from discovery.base.model import is_label
+from discovery.base.model import is_host_name, is_label
 from discovery.base.reserved_keys import catalog_names, catalog_records, core_keys
-from discovery.base.reserved_keys.agents import AgentInfo, Caller, ClientPlace
+from discovery.base.reserved_keys.agents import AgentInfo, Caller, ClientPlace, is_loopback
 from discovery.base.system import netlink
 
 logger: Final = logging.getLogger(__name__)
@@ -44,11 +46,21 @@ class Callers:
     """Identifies the clients that connect to this process.
 
     Args:
+        agent: returns the current description of this node or edge.
         now: returns monotonic seconds.
         balancers: the current and the earlier external URLs.
+        trusted_proxies: the networks of the HTTP proxies that may name their clients.
     """
 
-    def __init__(self, now: Callable[[], float], balancers: Iterable[str] = ()) -> None:
+    def __init__(
+        self,
+        agent: Callable[[], AgentInfo],
+        now: Callable[[], float],
+        balancers: Iterable[str],
+        trusted_proxies: Iterable[str],
+    ) -> None:
+        self._agent: Final = agent
+        self._trusted: Final = proxies.TrustedProxies(trusted_proxies)
         self._external_hosts: Final = {host for url in balancers for host in _host_headers(url)}
         self._now: Final = now
         self._networks = HostNetworks((), (), "")
@@ -59,15 +71,44 @@ class Callers:
         """Return whether a request was sent to an external URL."""
         return request.headers.get(hdrs.HOST, "").lower() in self._external_hosts
 
-    def direct(self, call: Call, agent: AgentInfo) -> Caller:
-        """Describe the other end of the request's connection."""
-        address = peer_address(call)
+    def direct(self, request: web.BaseRequest) -> Caller:
+        """Describe the other end of the request's connection, or the client of the proxy at that end."""
+        agent, address = self._agent(), peer_address(request)
+        if proxies.is_proxied(request.headers):
+            return self._behind_proxy(request, agent, address)
         # The address may be that of a balancer, which may run on this host.
-        if self._external_hosts and self.uses_balancer(call.request):
-            return Caller(agent.name, agent.address, address, "remote", uses_balancer=True)
-        on_host = address.startswith("127.") or address in ("::1", _plain(connection_of(call.request).local))
+        if self._external_hosts and self.uses_balancer(request):
+            return Caller(agent.name, agent.address, address, "remote", is_hidden=True)
+        on_host = address.startswith("127.") or address in ("::1", _plain(connection_of(request).local))
         place = "host" if on_host else self._host_networks(agent).place(address)
         return Caller(agent.name, agent.address, address, place)
+
+    def _behind_proxy(self, request: web.BaseRequest, agent: AgentInfo, peer: str) -> Caller:
+        """Describe the client of a proxy. It is never local, because no header proves that it runs on this host."""
+        client = self._trusted.client(peer, request.headers)
+        address = self._host_of(client or peer, agent, peer)
+        # Other hosts cannot call a loopback address, unless the whole cluster is on this one.
+        is_usable = bool(client) and (not is_loopback(address) or is_loopback(agent.address))
+        return Caller(agent.name, agent.address, address, "remote", is_hidden=not is_usable, is_proxied=True)
+
+    def _host_of(self, address: str, agent: AgentInfo, peer: str) -> str:
+        """Return the agent's address in place of one that, to the proxy at ``peer``, means this host or a container."""
+        networks = self._host_networks(agent)
+        is_here = networks.place(peer) != "remote" and networks.place(address) != "remote"
+        return agent.address if is_here and not is_host_name(agent.address) else address
+
+    def trusted_proxy(self, request: web.BaseRequest) -> str:
+        """Return the address of the host whose trusted proxy has sent a request, or else an empty string."""
+        peer = peer_address(request)
+        if peer in self._trusted and proxies.is_proxied(request.headers):
+            return self._host_of(peer, self._agent(), peer)
+        return ""
+
+    def rate_key(self, request: web.BaseRequest) -> str:
+        """Return the client that the rate limit counts a request for."""
+        if proxies.is_proxied(request.headers):
+            return client_of(self.direct(request).address)
+        return connection_of(request).peer
 
     def _host_networks(self, agent: AgentInfo) -> HostNetworks:
         if self._now() - self._read_at >= NETWORKS_TTL_S:
@@ -91,9 +132,9 @@ def _host_headers(url: str) -> tuple[str, str]:
     return authority, authority.removesuffix(":443" if scheme == "https" else ":80")
 
 
-def peer_address(call: Call) -> str:
+def peer_address(request: web.BaseRequest) -> str:
     """Return the IP address of the other end of the request's connection."""
-    address = call.request.remote or "127.0.0.1"
+    address = request.remote or "127.0.0.1"
     return _plain(address) if ":" in address else address
 
 
@@ -124,7 +165,7 @@ async def is_from_edge(call: Call, authorizer: Authorizer | None) -> bool:
     return speaks_for(access, call.request.headers.get(AGENT))
 
 
-async def forwarded_caller(call: Call, trusted: bool, uses_balancer: bool) -> Caller:
+async def forwarded_caller(call: Call, trusted: bool) -> Caller:
     """Return the caller of a request that has the :data:`CLIENT` header, on a node.
 
     The client of an edge that is no agent is a remote client of this node, even if that edge runs on this host. If the
@@ -137,10 +178,12 @@ async def forwarded_caller(call: Call, trusted: bool, uses_balancer: bool) -> Ca
     """
     own, name = call.app.agent, call.request.headers.get(AGENT)
     address, place = described_client(call)
+    proxy = call.request.headers.get(proxies.PROXY)
+    is_proxied, is_hidden = proxy is not None, proxy == proxies.HIDDEN
     if name is None and trusted:
-        return Caller(own.name, own.address, address, "remote")
+        return Caller(own.name, own.address, address, "remote", is_hidden=is_hidden, is_proxied=is_proxied)
     if name is None:
-        return Caller(own.name, own.address, peer_address(call), "remote", uses_balancer=uses_balancer)
+        return replace(call.app.direct_caller(call), place="remote")
     if not trusted:
         raise missing_permission()
     if not is_label(name):
@@ -151,7 +194,8 @@ async def forwarded_caller(call: Call, trusted: bool, uses_balancer: bool) -> Ca
     record = _node_record(call, name)
     if is_reserved or (record is not None and record.role != "edge"):
         raise Forbidden(f"{name} is the name of a cluster member or a catalog node; give the edge another --id")
-    return Caller(name, "" if record is None else record.address, address, place)
+    agent_address = "" if record is None else record.address
+    return Caller(name, agent_address, address, place, is_hidden=is_hidden, is_proxied=is_proxied)
 
 
 def missing_permission() -> Forbidden:

@@ -10,6 +10,7 @@ from aiohttp import hdrs, web
 from discovery.api.agents.admission import admitted
 from discovery.api.handlers.instance_search import can_read_agents
 from discovery.api.handlers.operator import readable_conditions
+from discovery.api.http.proxies import is_proxied
 from discovery.api.request.context import AGENT_HELD, AGENT_LOCK, ALREADY_VISIBLE, JSON, Call
 from discovery.api.request.pagination import in_slices
 from discovery.api.request.token_access import require_agent
@@ -62,6 +63,8 @@ async def list_all(call: Call) -> web.StreamResponse:
 
 def _seen_from(call: Call) -> str:
     """Return the source address of a request from another host, unless a balancer or a proxy may have replaced it."""
+    if is_proxied(call.request.headers):
+        return ""
     local = call.request.get_extra_info("sockname")
     is_direct = isinstance(local, tuple) and call.request.headers.get(hdrs.HOST) == f"{local[0]}:{local[1]}"
     source = call.request.remote or ""

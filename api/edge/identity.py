@@ -14,6 +14,7 @@ from discovery.api import caller as callers
 from discovery.api.auth import Authorizer, request_token
 from discovery.api.caller import AGENT, AGENT_TOKEN, ANONYMOUS, HOPS
 from discovery.api.http.problem import BadRequest
+from discovery.api.http.proxies import HIDDEN, NAMED, PROXY
 from discovery.api.request.context import AGENT_HELD, AGENT_LOCK, CLIENT, IDEMPOTENCY_KEY, LEVEL, Call
 from discovery.base import feature_levels
 from discovery.base.access import acl
@@ -112,8 +113,12 @@ class Identity:
             return await self._relayed_description(call)
         caller = call.caller
         if is_agent:
-            return self.own_description(caller.address, caller.place, caller.agent)
-        return self.own_description(caller.address if is_host_name(caller.origin) else caller.origin, "remote")
+            headers = self.own_description(caller.address, caller.place, caller.agent)
+        else:
+            headers = self.own_description(caller.address if is_host_name(caller.origin) else caller.origin, "remote")
+        if caller.is_proxied:
+            headers[PROXY] = HIDDEN if caller.is_hidden else NAMED
+        return headers
 
     async def _relayed_description(self, call: Call) -> dict[str, str]:
         """Pass on the description from an edge that follows this one, with that edge's token for the node to check."""
@@ -121,12 +126,14 @@ class Identity:
         hops = _checked(HOPS, received[HOPS]).split(",")
         if self._hop in hops or len(hops) >= HOPS_MAX:
             raise NotApplied(f"the request went in a circle or through {HOPS_MAX} edges; check their --follow options")
-        names: list[str] = [name for name in (CLIENT, AGENT, AGENT_TOKEN, LEVEL) if name in received]
+        names: list[str] = [name for name in (CLIENT, AGENT, AGENT_TOKEN, LEVEL, PROXY) if name in received]
         headers = {name: _checked(name, received[name]) for name in names}
         if self.has_policy and not await callers.is_from_edge(call, self._authorizer):
             if AGENT in received:
                 raise callers.missing_permission()
-            headers = {CLIENT: f"{callers.peer_address(call)} remote"}
+            headers = {CLIENT: f"{callers.peer_address(call.request)} remote"}
+            if PROXY in received:
+                headers[PROXY] = HIDDEN
         return {**headers, HOPS: ",".join([*hops, self._hop])}
 
 

@@ -218,7 +218,7 @@ def _client(call: Call) -> str:
     """Return the IP address to resolve for: ``?client=``, else the requester."""
     text = call.option("client")
     try:
-        return str(ipaddress.ip_address(text or (call.request.remote or "").partition("%")[0]))
+        return str(ipaddress.ip_address(text or call.source.partition("%")[0]))
     except ValueError:
         if text is None:
             return ""  # not an IP connection

@@ -10,15 +10,18 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from aiohttp import hdrs
-from multidict import CIMultiDict, CIMultiDictProxy, istr
+from multidict import istr
 
+from discovery.api.http.proxies import Headers, original_hosts
 from discovery.base.errors import Forbidden, TooManyRequests, UnsupportedMedia
 from discovery.base.syntax.inputs import is_ip
 
-Headers = CIMultiDict[str] | CIMultiDictProxy[str]
-
 SEC_FETCH_SITE: Final = istr("Sec-Fetch-Site")
 HOST_CACHE_MAX: Final = 256
+_FOREIGN_ORIGIN: Final = (
+    "requests from a foreign Origin are not allowed; to use the web UI through a proxy, add the proxy to "
+    "http.trusted_proxies and the name in its URL to http.hosts, and let it set X-Forwarded-For and X-Forwarded-Host"
+)
 
 PRIVATE_DOMAINS: Final = (
     ".consul", ".corp", ".example", ".home", ".home.arpa", ".internal", ".invalid", ".lan", ".local", ".localhost",
@@ -99,8 +102,11 @@ class RequestGuard:
         self._certificate_names: Final = certificate_names
         self._accepted_hosts: set[str] = set()
 
-    def check(self, headers: Headers) -> None:
+    def check(self, headers: Headers, proxy: str = "") -> None:
         """Check the request headers, including every value of a repeated header.
+
+        Args:
+            proxy: the address of the host whose trusted proxy has sent the request, if one has.
 
         Raises:
             Forbidden: foreign origin or host.
@@ -110,16 +116,17 @@ class RequestGuard:
         if host is not None and host not in self._accepted_hosts:
             self._check_host(host)
         if hdrs.ORIGIN in headers or SEC_FETCH_SITE in headers:
-            self._check_site(headers, host)
+            self._check_site(headers, proxy)
         if hdrs.CONTENT_ENCODING in headers or hdrs.TRANSFER_ENCODING in headers:
             _check_codings(headers)
         kind = headers.get(hdrs.CONTENT_TYPE)
         if kind is not None and kind[:10].lower() == "multipart/":
             raise UnsupportedMedia("multipart bodies are not supported; send the value or JSON as the body")
 
-    def _check_site(self, headers: Headers, host: str | None) -> None:
+    def _check_site(self, headers: Headers, proxy: str) -> None:
         for origin in headers.getall(hdrs.ORIGIN, ()):
-            self._check_origin(origin, host)
+            if not self._is_own_origin(origin, headers, proxy):
+                raise Forbidden(_FOREIGN_ORIGIN)
         if "cross-site" in headers.getall(SEC_FETCH_SITE, ()):
             raise Forbidden("cross-site requests (Sec-Fetch-Site: cross-site) are not allowed")
 
@@ -147,13 +154,24 @@ class RequestGuard:
             return True
         return not {name, f"*.{name.partition('.')[2]}"}.isdisjoint(self._certificate_names())
 
-    def _check_origin(self, origin: str, host: str | None) -> None:
-        """Accept an origin that equals ``Host`` or is an advertised name (of a proxy in front of the node)."""
+    def _is_own_origin(self, origin: str, headers: Headers, proxy: str) -> bool:
+        """Return whether an origin equals ``Host``, is an advertised name, or is that of a trusted proxy."""
         scheme, separator, authority = origin.partition("://")
-        is_http = separator and scheme in ("http", "https")
-        if is_http and (authority.lower() == (host or "").lower() or host_of(authority) in self._origins):
-            return
-        raise Forbidden("requests from a foreign Origin are not allowed")
+        if not separator or scheme not in ("http", "https"):
+            return False
+        if authority.lower() == headers.get(hdrs.HOST, "").lower() or host_of(authority) in self._origins:
+            return True
+        return bool(proxy) and self._is_page_of_proxy(authority, headers, proxy)
+
+    def _is_page_of_proxy(self, authority: str, headers: Headers, proxy: str) -> bool:
+        """Return whether a page came from the proxy that sends its request, although ``Host`` does not show that."""
+        if not self.accepts(authority):  # a proxy may serve any name, also one that a stranger has pointed at it
+            return False
+        if SEC_FETCH_SITE in headers:  # the browser knows best, but says so only over HTTPS and to localhost
+            return headers[SEC_FETCH_SITE] == "same-origin"
+        # Proxies often drop the port from these headers, so only the names are compared.
+        called = map(host_of, [headers.get(hdrs.HOST, ""), *original_hosts(headers)])
+        return host_of(authority) in {proxy, *called, *(self._names - {"localhost"})}
 
 
 def _check_codings(headers: Headers) -> None:

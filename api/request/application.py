@@ -107,6 +107,9 @@ class Application[CallT](Protocol):
     def caller(self, call: CallT) -> Caller:
         """Identify the client of a request, and the agent that it called."""
 
+    def direct_caller(self, call: CallT) -> Caller:
+        """Identify the client or edge that sent a request to this process."""
+
     def rejects_anonymous_reads(self) -> bool:
         """Return whether every read needs a token."""
 

@@ -9,6 +9,7 @@ import msgspec
 from aiohttp import hdrs, web
 from multidict import istr
 
+from discovery.api.http.proxies import is_proxied
 from discovery.api.request import editions, member_news
 from discovery.api.request.application import Application
 from discovery.api.request.facts import Fact
@@ -64,6 +65,7 @@ LEVEL: Final = istr("X-Registry-Level")
 IDEMPOTENCY_KEY: Final = "Idempotency-Key"
 _KEY_HEADER: Final = istr(IDEMPOTENCY_KEY)
 
+_NO_HOST: Final = "0.0.0.0"  # noqa: S104 -- nothing binds to it
 _KEY: Final = re.compile(rf"[!-~]{{1,{limits.IDEMPOTENCY_KEY_CHARS_MAX}}}")
 
 ALREADY_VISIBLE: Final[dict[str, str]] = {VISIBLE: "true"}
@@ -162,14 +164,20 @@ class Call:
 
     @property
     def source(self) -> str:
-        """The IP address that identifies the client's host."""
-        if self.forwarded is not None:
-            return self.forwarded.origin
-        return self.request.remote or ""
+        """The IP address that identifies the client's host. If a proxy hides it, that of no host."""
+        if self.forwarded is None and not is_proxied(self.request.headers):
+            return self.request.remote or ""
+        caller = self.forwarded or self.caller
+        return _NO_HOST if caller.is_hidden else caller.origin
 
     @property
     def forwarded_for(self) -> str:
-        """The client's address according to a proxy, or empty. Any client can send it, so it must grant nothing."""
+        """The client's address according to any proxy, or empty. A client can pose as one, so it grants nothing."""
+        if not is_proxied(self.request.headers):
+            return ""
+        caller = self.forwarded or self.caller
+        if caller.is_proxied and not caller.is_hidden:
+            return caller.address
         return self.request.headers.get(hdrs.X_FORWARDED_FOR, "").partition(",")[0].strip()
 
     @property
@@ -347,6 +355,8 @@ class Call:
     def actor(self) -> str:
         """The client's address, token name and edge. A local client has the address of its host."""
         forwarded, peer = self.forwarded, self.request.remote or "127.0.0.1"  # a Unix socket has no address
+        if is_proxied(self.request.headers):
+            peer = self.app.direct_caller(self).address
         if forwarded is None:
             return actors.request_actor(self.app.agent.address if is_loopback(peer) else peer, self.access.name)
         edge = peer if forwarded.agent == self.app.agent.name else forwarded.agent

@@ -18,7 +18,6 @@ class Fact(Enum):
     # Reads
     SHOWS_INSTANCES = auto()  # so a local client reads the host's view
     NAMES_CONSUL_SERVICE = auto()  # in the path parameter "name"
-    SERVES_PROXIES = auto()  # X-Forwarded-For can name a client on another host
     SHOWS_KEYS = auto()
     READS_BY_POST = auto()  # the body says what to read
     LISTS_ALL_INSTANCES = auto()  # as a tracker does when it starts

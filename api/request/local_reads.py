@@ -36,8 +36,6 @@ def follows_view(call: Call) -> bool:
         return False
     if call.route == "resolve" and _is_another_host(call, request.query.get("client", "")):
         return False
-    if Fact.SERVES_PROXIES in call.facts and _is_another_host(call, call.forwarded_for):
-        return False
     return CLIENT not in request.headers and call.caller.is_local
 
 

@@ -129,6 +129,6 @@ def _key(call: Call, endpoint: Endpoint) -> Key | None:
     query = sorted((name, repr(value)) for name, value in call.query.items() if name not in blocking.QUERY)
     headers = call.request.headers
     path = call.request.raw_path.partition("?")[0]
-    client = call.request.remote if endpoint.per_client else None
+    client = call.source if endpoint.per_client else None
     viewpoint = call.viewpoint if endpoint.per_agent or call.asks_for_viewpoint else None
     return (path, *query, headers.get(hdrs.ACCEPT_ENCODING), client, viewpoint, call.access)

@@ -506,8 +506,8 @@ def _addresses(fields: dict[str, Any], caller: Callable[[], Caller]) -> tuple[tu
 
 def _default_address(caller: Caller) -> str:
     """Return the agent's address for a local client, and its own for a remote one."""
-    if caller.uses_balancer:
-        reject("address", "is required at the external URL, because a load balancer may hide the client's address")
+    if caller.is_hidden:
+        reject("address", caller.address_rule)
     address = address_rules.canonical_host(caller.origin)
     if address_rules.host_rule(address):
         reject("address", "is required, because the address of the client's host is unknown")

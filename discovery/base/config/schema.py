@@ -141,6 +141,9 @@ OPTIONS: Final[tuple[Option, ...]] = (
            short="external_url"),
     Option("http.hosts", "list", HTTP, "NAME", "Additional name, or *.DOMAIN, that clients may use in the Host header",
            short="http.host"),
+    Option("http.trusted_proxies", "list", HTTP, "CIDR",
+           "Address or network of an HTTP proxy whose X-Forwarded-For, Forwarded or X-Real-IP names the client",
+           short="http.trusted_proxy"),
     Option("http.cert", "text", HTTP, "FILE", "Server certificate. Setting it enables HTTPS"),
     Option("http.key", "text", HTTP, "FILE", "Private key for --http-cert"),
     Option("http.client_ca", "text", HTTP, "FILE",
@@ -293,6 +296,7 @@ class Http(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     insecure: bool = False
     hosts: tuple[str, ...] = ()
     external_url: str = ""
+    trusted_proxies: tuple[str, ...] = ()
 
 
 class Dns(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

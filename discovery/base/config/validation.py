@@ -371,9 +371,10 @@ def _check_backup(config: Config, raw: RawConfig) -> None:
 
 
 def _check_cidrs(config: Config, raw: RawConfig) -> None:
-    for key in ("dns.reverse_zones", "dns.clients", "dns.forward_clients", "dns.rate_exempt", "checks.allow"):
+    with_default = ("dns.clients", "dns.forward_clients", "dns.rate_exempt")
+    for key in ("dns.reverse_zones", *with_default, "checks.allow", "http.trusted_proxies"):
         for text in value_of(config, key):
-            if text == "default" and key in ("dns.clients", "dns.forward_clients", "dns.rate_exempt"):
+            if text == "default" and key in with_default:
                 continue
             try:
                 ipaddress.ip_network(text)

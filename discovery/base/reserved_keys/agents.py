@@ -108,9 +108,10 @@ class Caller(msgspec.Struct, frozen=True):
     Args:
         agent: the agent's name. For a request that an edge forwarded, this is the edge.
         agent_address: the agent's advertised address.
-        address: the client's IP address as the agent saw it.
+        address: the client's IP address as the agent saw it, or as a trusted proxy reported it.
         from_file: the client is the agent itself, with a definition from its ``services_dir``.
-        uses_balancer: the client has called the external URL, so ``address`` may be that of the load balancer.
+        is_hidden: ``address`` may be that of a load balancer or a proxy, and so be shared by many clients.
+        is_proxied: the request has passed an HTTP proxy.
     """
 
     agent: str
@@ -118,7 +119,8 @@ class Caller(msgspec.Struct, frozen=True):
     address: str
     place: ClientPlace
     from_file: bool = False
-    uses_balancer: bool = False
+    is_hidden: bool = False
+    is_proxied: bool = False
 
     @property
     def is_local(self) -> bool:
@@ -134,6 +136,18 @@ class Caller(msgspec.Struct, frozen=True):
     def origin(self) -> str:
         """The address of the client's host. It is the same whichever agent the client calls."""
         return self.agent_address if self.is_local else self.address
+
+    @property
+    def address_rule(self) -> str:
+        """Why a registration of this client must state its address, and the remedy; empty if it need not."""
+        if not self.is_hidden:
+            return ""
+        if not self.is_proxied:
+            return "is required at the external URL, because a load balancer may hide the client's address"
+        return (
+            f"is required, because the proxy at {self.address} hides the client's address; state the address, or add "
+            "the proxy to http.trusted_proxies on the node or edge that it calls, and let it set X-Forwarded-For"
+        )
 
 
 class ClusterSettings(msgspec.Struct, frozen=True):

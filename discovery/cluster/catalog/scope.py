@@ -52,12 +52,12 @@ class AgentScope:
         self.caller: Final = caller
         self.node: Final = caller.agent
         self._own: Final = own
-        origin = EXTERNAL_ORIGIN if caller.uses_balancer else caller.origin
+        origin = EXTERNAL_ORIGIN if caller.is_hidden else caller.origin
         self._client: Final = Client(caller.agent, origin, caller.is_local)
 
     def of_host(self) -> AgentScope:
         """Return the scope of a client on the agent's own host."""
-        caller = replace(self.caller, address=self.caller.agent_address, place="host", uses_balancer=False)
+        caller = replace(self.caller, address=self.caller.agent_address, place="host", is_hidden=False)
         return AgentScope(caller, self._own)
 
     # Lookups
@@ -137,8 +137,8 @@ class AgentScope:
 
     def register(self, catalog: CatalogPlan, registration: ServiceRegistration, *, replace_checks: bool) -> None:
         """Register a service. It replaces the entry that the same client registered through another agent."""
-        if self.caller.uses_balancer and not registration.address:
-            reject("Address is required at the external URL, because a load balancer may hide the client's address")
+        if self.caller.is_hidden and not registration.address:
+            reject(f"Address {self.caller.address_rule}")
         node, predecessor = self._placement(catalog.plan, registration)
         self.ensure_node(catalog, node)
         local = node == self.node and self.caller.is_local

@@ -149,6 +149,7 @@ class Frontend:
             dns_addresses=dns_addresses(self._settings),
             is_unit=host.runs_in_unit("discovery.service"),
             balancers=tuple(url for url in balancers if url != self._settings.http_url),
+            trusted_proxies=config.http.trusted_proxies,
             replaced_states=replaced_states,
         )
         resources.report_low_limit()

@@ -24,7 +24,7 @@ def log(call: Call, error: RegistryError) -> None:
         fields = {
             "application": codec.excerpt(call.parameters.get("app", "")),
             "field": codec.excerpt(field.removeprefix(f"meta.{mapping.PREFIX}")),
-            "client": call.source,
+            "client": call.forwarded_for or call.source,
             "error": error.detail[:REASON_CHARS_MAX],
             "total": refusals.total,
         }

@@ -208,7 +208,7 @@ async def _translate(handler: Handler, call: Call) -> web.StreamResponse:
 
 
 def _read(build: fetches.Build) -> Endpoint:
-    facts = [Fact.SHOWS_INSTANCES, Fact.SERVES_PROXIES, Fact.TAKES_TOKEN_AS_PASSWORD]
+    facts = [Fact.SHOWS_INSTANCES, Fact.TAKES_TOKEN_AS_PASSWORD]
     return Endpoint(partial(fetches.respond, build), permission="read", scope="each", facts=facts)
 
 

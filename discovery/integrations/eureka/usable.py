@@ -80,8 +80,8 @@ def _address(stated: Stated, caller: Callable[[], Caller]) -> str | None:
         return host_name
 
     client = caller()
-    if client.uses_balancer:  # the connection says nothing about the client's host
-        return None
+    if client.is_hidden:  # the connection shows only the host of a balancer or a proxy
+        return client.address if is_loopback(stated.forwarded_for) else None
     is_loopback_ip = is_loopback(stated.ip_addr) and not address_rules.address_rule(stated.ip_addr)
     if is_loopback_ip and is_loopback(client.origin):  # the whole cluster is on one host
         return stated.ip_addr

@@ -10,8 +10,8 @@ async def test_eureka_client_behind_a_local_proxy_does_not_get_the_view(agent: A
     agent.cut()
     await agent.client.request(*STARTS["eureka"])
 
-    local = await agent.client.request("GET", "/eureka/apps/WEB", None, {"X-Forwarded-For": OWN})
-    remote = await agent.client.request("GET", "/eureka/apps/WEB", None, {"X-Forwarded-For": "10.0.0.9"})
+    local = await agent.client.request("GET", "/eureka/apps/WEB")
+    proxied = await agent.client.request("GET", "/eureka/apps/WEB", None, {"X-Forwarded-For": OWN})
 
     assert local.status == 200
-    assert remote.status == 404
+    assert proxied.status == 404
