@@ -24,7 +24,7 @@ from yarl import URL
 from discovery.base.credentials import client_tls
 from discovery.base.retry.server_list import InvalidServer, ServerList
 from discovery.client import protocol
-from discovery.client.failover import Attempt, Failover, Failures
+from discovery.client.failover import Attempt, Failover, Failures, are_foreign
 from discovery.client.login import Login
 from discovery.client.protocol import FAILOVER_STATUSES as FAILOVER_STATUSES
 from discovery.client.protocol import Request, Sleep, Stream
@@ -253,7 +253,7 @@ class AsyncClient:
             reasons.append(f"{url}: {problem.error_text()}")
             if _is_queued(problem):
                 kind = Queued
-        raise kind("; ".join(reasons), outcome)
+        raise kind("; ".join(reasons), outcome, are_foreign(failures))
 
     async def _attempt(self, attempt: Attempt, expect_json: bool) -> protocol.Response | str:
         """Return the response of one server, or the reason why it sent no usable one."""
@@ -287,6 +287,7 @@ class AsyncClient:
             ) as response,
         ):
             headers = {name.lower(): value for name, value in response.headers.items()}
+            attempts.check_origin(response.status, headers)
             self._servers.admit(url, response.status, headers)
             if isinstance(request, Request) or response.status != HTTPStatus.OK:
                 result = protocol.Response(response.status, headers, await response.read(), url)

@@ -1,8 +1,8 @@
 """Decide which server gets a request next, with which token, and when the request ends. Free of I/O.
 
-A request moves to the next server after a connection error, a timeout, or status 429, 502, 503 or 504. The blocking and
-the asyncio transport drive these generators. They perform each :class:`Attempt`, and send back its response, or the
-reason why there was none.
+A request moves to the next server after a connection error, a timeout, a result from another program, or status 429,
+502, 503 or 504. The blocking and the asyncio transport drive these generators. They perform each :class:`Attempt`, and
+send back its response, or the reason why there was none.
 """
 
 import contextlib
@@ -12,7 +12,7 @@ from functools import partial
 from http import HTTPStatus
 from typing import Any, Final, NamedTuple, cast
 
-from discovery.base.retry.server_list import ServerList
+from discovery.base.retry.server_list import InvalidServer, ServerList
 from discovery.client.login import Login
 from discovery.client.protocol import (
     API,
@@ -26,10 +26,19 @@ from discovery.client.protocol import (
 )
 
 _UNEXAMINED_STATUSES: Final = frozenset({401, 403, 429})  # a server sends these before it looks up an idempotency key
+_REGISTRY_PATHS: Final = (API, "/v1/")  # `/healthz` is also asked of syncs and trackers
+_FOREIGN: Final = (
+    "it is not a discovery server; check the address and the port, and that any proxy passes on the X-Registry headers"
+)
 
 type Failures = Sequence[tuple[str, Response | str]]
 """The URL of each server that was tried, with its error response or the reason why it sent none."""
 type Steps[T] = Generator[Attempt | Sleep, Any, T]
+
+
+def are_foreign(failures: Failures) -> bool:
+    """Return whether another program has responded at every server's address."""
+    return bool(failures) and all(result == _FOREIGN for _, result in failures)
 
 
 class Attempts:
@@ -38,6 +47,7 @@ class Attempts:
     def __init__(self, method: str, path: str, headers: Mapping[str, str]) -> None:
         self._is_write = method not in ("GET", "HEAD") and path != f"{API}login"  # a login only precedes a request
         self._has_key = "Idempotency-Key" in headers
+        self._is_for_registry = path.startswith(_REGISTRY_PATHS)
         self._sent = 0
         self._refused = 0
 
@@ -48,6 +58,20 @@ class Attempts:
     def refused(self) -> None:
         """Record that the last attempt has certainly had no effect."""
         self._refused += 1
+
+    def check_origin(self, status: int, headers: Mapping[str, str]) -> None:
+        """Raise InvalidServer if the head of a response would pass as a result, but no node or edge has sent it.
+
+        Other errors keep their meaning, because a proxy in front of a server may refuse a request itself.
+        """
+        is_result = 200 <= status < 300 or status == HTTPStatus.NOT_FOUND
+        if not is_result or not self._is_for_registry:
+            return
+        if any(name.startswith("x-registry-") for name in headers):
+            return
+        if status == HTTPStatus.NOT_FOUND:
+            self.refused()  # a success stays unknown: a proxy may have passed the write on, and removed the headers
+        raise InvalidServer(_FOREIGN)
 
     def answered(self, response: Response) -> None:
         """Record the response to the last attempt. Unlike a server, a proxy may send 503 after it has forwarded it."""

@@ -21,7 +21,7 @@ from urllib.parse import urlsplit
 from discovery.base.credentials import client_tls
 from discovery.base.retry.server_list import ServerList, server_url
 from discovery.client import forks
-from discovery.client.failover import Attempt, Attempts, Failover, Failures
+from discovery.client.failover import Attempt, Attempts, Failover, Failures, are_foreign
 from discovery.client.login import Login
 from discovery.client.protocol import API as API
 from discovery.client.protocol import (
@@ -123,6 +123,7 @@ class Connection:
             self._send(connection, method, path, body, headers)
             response = connection.getresponse()
             received = {name.lower(): value for name, value in response.getheaders()}
+            attempts.check_origin(response.status, received)
             self._admit(response.status, received)
             data = read_body(response) if 200 <= response.status < 300 else response.read()
         except BaseException as error:
@@ -176,7 +177,8 @@ def _last_response(failures: Failures, outcome: str) -> Response:
     responses = [result for _, result in failures if isinstance(result, Response)]
     if responses:
         return responses[-1]
-    raise Unreachable("no server answered\n" + "\n".join(f"  {url}: {reason}" for url, reason in failures), outcome)
+    reasons = "\n".join(f"  {url}: {reason}" for url, reason in failures)
+    raise Unreachable(f"no server answered\n{reasons}", outcome, are_foreign(failures))
 
 
 @dataclass

@@ -210,5 +210,5 @@ class LockState:
         if lease is not None:
             limit_s = min(RELEASE_TIMEOUT_S, self._operations.timeout_s)
             operations = replace(self._operations, timeout_s=limit_s, server_timeout_s=self._timeout_s)
-            with contextlib.suppress(errors.Unavailable, errors.RequestRejected):
+            with contextlib.suppress(errors.Unavailable, errors.RequestRejected, errors.UnexpectedResponse):
                 yield from operations.call("DELETE", path("leases", lease))

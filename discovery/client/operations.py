@@ -119,6 +119,7 @@ class Operations:
         Raises:
             RequestRejected: the status is an error that is not in ``allow``.
             Unavailable: the timeout has passed. It is an OutcomeUnknown if any attempt at a write may have succeeded.
+            UnexpectedResponse: other programs respond in place of all servers.
         """
         headers = {"Idempotency-Key": new_idempotency_key()} if keyed and method != "GET" else {}
         headers.update(extra_headers or {})
@@ -130,6 +131,8 @@ class Operations:
             try:
                 response: Response = yield request
             except Unreachable as error:
+                if error.is_foreign and not may_be_applied:
+                    raise errors.UnexpectedResponse(str(error)) from error
                 may_be_applied |= error.may_be_applied
                 reason = error.reason if may_be_applied else str(error)
             else:

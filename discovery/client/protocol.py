@@ -43,12 +43,14 @@ class Unreachable(Exception):
     Args:
         reason: what failed at each server.
         outcome: what became of a write. It starts the message.
+        is_foreign: another program has responded at every server's address.
     """
 
-    def __init__(self, reason: str = "", outcome: str = "") -> None:
+    def __init__(self, reason: str = "", outcome: str = "", is_foreign: bool = False) -> None:
         super().__init__(f"{outcome}: {reason}" if outcome else reason)
         self.reason = reason
         self.may_be_applied = outcome == OUTCOME_UNKNOWN
+        self.is_foreign = is_foreign
 
 
 @dataclass(frozen=True)

@@ -32,11 +32,13 @@ class Server:
 
     ``responses`` are sent in order and the last one is repeated. Each is ``(status, body)`` or ``(status, body,
     headers)``. While a test holds ``gate``, requests are recorded but get no response.
+    With ``is_foreign``, it lacks the header by which a client knows a discovery server.
     """
 
     responses: deque[tuple[Any, ...]] = field(default_factory=lambda: deque([(200, {})]))
     requests: list[RecordedRequest] = field(default_factory=list)
     url: str = ""
+    is_foreign: bool = False
     gate: threading.Lock = field(default_factory=threading.Lock)
 
     def respond_with(self, *responses: tuple[Any, ...]) -> None:
@@ -65,6 +67,8 @@ class _Handler(BaseHTTPRequestHandler):
         data = content if isinstance(content, bytes) else json.dumps(content).encode()
         self.send_response(status)
         self.send_header("Content-Length", "0" if status == 204 else str(len(data)))
+        if not self.stub.is_foreign:
+            self.send_header("X-Registry-Stub", "true")  # the real ones have meanings, so each test chooses them
         for name, value in dict(*headers).items():
             self.send_header(name, value)
         self.end_headers()

@@ -33,7 +33,7 @@ class Server:
         if self.hangs:
             await asyncio.Event().wait()
         body = self.body.pop(0) if isinstance(self.body, list) else self.body
-        return web.json_response(body, status=self.status)
+        return web.json_response(body, status=self.status, headers={"X-Registry-Node": "n1"})
 
 
 @pytest.fixture

@@ -75,6 +75,17 @@ async def test_page_from_another_program_is_reported(connect: Any, server: Any) 
         await done(connect(server.url).instances("web"))
 
 
+@pytest.mark.parametrize("status", [200, 404])
+async def test_response_of_another_program_is_no_value(connect: Any, server: Any, status: int) -> None:
+    server.is_foreign = True
+    server.respond_with((status, b"{}"))
+    client = connect(server.url)
+    with pytest.raises(library.UnexpectedResponse, match="not a discovery server"):
+        await done(client.kv.get("color"))
+    with pytest.raises(library.UnexpectedResponse, match="not a discovery server"):
+        await done(client.kv.delete("color"))
+
+
 async def test_write_that_reaches_no_server_is_not_unknown(connect: Any) -> None:
     port = free_port()
     with pytest.raises(library.Unavailable, match=f"http://127.0.0.1:{port}") as failure:

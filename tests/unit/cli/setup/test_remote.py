@@ -33,6 +33,7 @@ def server(
             received.extend(self.headers.get_all("Authorization", []))
             self.rfile.read(int(self.headers.get("Content-Length", 0)))
             self.send_response(200)
+            self.send_header("X-Registry-Node", "n1")
             self.send_header("Content-Length", str(len(body)))
             self.end_headers()
             self.wfile.write(body)
