@@ -7,7 +7,7 @@ its conditions with each heartbeat. None of this enters the Raft log.
 
 import errno
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Final, Literal
+from typing import Annotated, Final
 
 import msgspec
 
@@ -34,13 +34,14 @@ class Condition(msgspec.Struct, frozen=True, order=True):
     Args:
         name: a stable name for programs. Several conditions of a host can have the same one.
         what: completes a sentence whose subject is the host, such as "cannot renew its certificate".
-        kind: a ``problem`` needs action now, and ``advice`` can wait.
+        kind: a ``problem`` needs action now, and ``advice`` can wait. Any other kind is from a newer release, and
+            counts as advice.
     """
 
     name: str
     what: str
     remedy: str
-    kind: Literal["problem", "advice"] = "problem"
+    kind: Annotated[str, msgspec.Meta(extra_json_schema={"enum": ["advice", "problem"]})] = "problem"
 
 
 CERTIFICATE_FILES: Final = Condition(

@@ -24,12 +24,12 @@ from discovery.api.schema.responses.holds import Holds
 from discovery.api.schema.responses.outages import Outages
 from discovery.api.schema.responses.problems import ProblemView
 from discovery.api.schema.responses.projects import ProjectList
+from discovery.api.schema.responses.settings import SettingsView
 from discovery.api.schema.responses.syncs import Syncs
 from discovery.api.schema.responses.tokens import Tokens, TokenView
 from discovery.base import limits
 from discovery.base.access import host_tokens
 from discovery.base.errors import ConfigError
-from discovery.base.reserved_keys.agents import ClusterSettings
 from discovery.base.retry import server_list
 from discovery.base.system import dns_probe, threads
 from discovery.base.traffic.reach import CONTAINER_ID
@@ -169,14 +169,14 @@ def _advice_for_this_host(facts: ClusterFacts, client: Client) -> list[Finding]:
 
     addresses = {agent.name: agent.address for agent in facts.agents}
     advice = containers.advice(layout, addresses, is_registered)
-    return [Finding(each.kind, host, each.what, each.remedy) for host, each in advice]
+    return [Finding.of(host, each) for host, each in advice]
 
 
 def _advice_about_resolver() -> list[Finding]:
     """Return what this host's resolver has lost since ``setup-resolver``."""
     if not os.path.exists(RESOLVER_DROP_IN):
         return []
-    return [Finding(each.kind, os.uname().nodename, each.what, each.remedy) for each in setting.advice()]
+    return [Finding.of(os.uname().nodename, each) for each in setting.advice()]
 
 
 def _check_firewall(facts: ClusterFacts) -> tuple[str, list[Blocked]]:
@@ -241,7 +241,7 @@ def _collect_facts(own: Response, token: str, timeout_s: float, balancer: str = 
         instances = _fetch_ready_instances(node) if fleet.may_have_obstacles else []
         settings = None
         if fleet.has_private_projects:
-            settings = decoding.read_optional(node, f"{API}settings", ClusterSettings)
+            settings = decoding.read_optional(node, f"{API}settings", SettingsView)
 
     name_servers = dns_probe.name_servers(_agents_to_query(cluster, all_agents, balancer))
     facts = ClusterFacts(

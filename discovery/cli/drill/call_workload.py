@@ -16,7 +16,7 @@ from typing import Final
 
 from discovery.api.schema.responses.agents import AgentView
 from discovery.api.schema.responses.services import ServiceView
-from discovery.base.reserved_keys.agents import ClusterSettings
+from discovery.api.schema.responses.settings import SettingsView
 from discovery.base.syntax.inputs import join_host_port
 from discovery.base.system import netlink
 from discovery.cli.drill import provider
@@ -66,7 +66,7 @@ async def _judge_call(endpoint: Endpoint, sent: float, expected: Collection[str]
 
 async def _balancing_host(target: TargetCluster) -> AgentView | None:
     """Return the agent of this host if its callers get service addresses by default."""
-    settings = await target.read("/api/v1/settings", ClusterSettings)
+    settings = await target.read("/api/v1/settings", SettingsView)
     if settings is None or not settings.service_addresses:
         return None
     own = {address.ip for address in netlink.addresses()}

@@ -25,6 +25,7 @@ from discovery.api.schema.responses.instances import Instances, InstanceView
 from discovery.api.schema.responses.resolve import Resolved, ResolvedRecord
 from discovery.api.schema.responses.selection import Selection
 from discovery.api.schema.responses.services import Namespaces, Services, ServiceSites, ServiceView
+from discovery.api.schema.responses.settings import SettingsView
 from discovery.base import limits
 from discovery.base.access import mesh
 from discovery.base.config.addresses import parse_ip
@@ -32,7 +33,6 @@ from discovery.base.model import OWN_SERVICE, STATUSES, is_instance_id, is_name
 from discovery.base.naming import environments, sites
 from discovery.base.naming.zones import CONSUL_ZONE
 from discovery.base.reserved_keys import catalog_names, service_addresses
-from discovery.base.reserved_keys.agents import ClusterSettings
 from discovery.base.reserved_keys.overlay_blocks import OverlayHosts
 from discovery.base.retry import server_list
 from discovery.base.syntax import inputs, resolv_conf
@@ -509,7 +509,7 @@ class Collector:
     def _address_settings(self) -> None:
         """Read what decides whether the service gets a service address, and who may call it."""
         facts = self._facts
-        if settings := self._get(http.path("settings"), ClusterSettings):
+        if settings := self._get(http.path("settings"), SettingsView):
             facts.has_service_addresses = settings.service_addresses
         if facts.may_get_service_address or any(reach.CLUSTER_ADDRESS in each.meta for each in facts.instances):
             facts.overlay = self._get(http.path("overlay"), OverlayHosts)

@@ -84,7 +84,8 @@ def _placement(instance: InstanceView, outcome: SelectionOutcome | None) -> Plac
     place = instance.id, instance.host or "", instance.locality or ""
     if outcome is None:
         return Placement(*place, selected=False, tags=[], percent=0, rule=None)
-    return Placement(*place, outcome.rule is None, outcome.tags, outcome.percent, outcome.rule)
+    percent = outcome.percent or 0  # the server sends 0, which decoding has turned into 0.0
+    return Placement(*place, outcome.rule is None, outcome.tags, percent, outcome.rule)
 
 
 def query_outcomes(facts: Facts, default_min_healthy_ppm: int) -> dict[str, SelectionOutcome]:

@@ -11,6 +11,7 @@ from typing import Final
 import msgspec
 
 from discovery.api.schema.responses.agents import Agents
+from discovery.api.schema.responses.settings import SettingsView
 from discovery.api.schema.responses.whoami import Whoami
 from discovery.base.access import acl, host_tokens
 from discovery.base.conditions import Condition
@@ -18,7 +19,6 @@ from discovery.base.config.loader import load
 from discovery.base.config.schema import Containers
 from discovery.base.naming import environments
 from discovery.base.reserved_keys import overlay_blocks
-from discovery.base.reserved_keys.agents import ClusterSettings
 from discovery.base.reserved_keys.overlay_blocks import OverlayHost, OverlayHosts
 from discovery.base.system import host as this_host
 from discovery.base.system.state_file import StateFile
@@ -220,7 +220,7 @@ def _overlay_hosts(daemon: LocalDaemon) -> Sequence[OverlayHost]:
 
 
 def _has_service_addresses(daemon: LocalDaemon) -> bool:
-    settings = daemon.read("settings", ClusterSettings)
+    settings = daemon.read("settings", SettingsView)
     return settings is not None and settings.service_addresses
 
 

@@ -13,11 +13,11 @@ from discovery.api.schema.responses.cluster import Cluster, Member, Quota
 from discovery.api.schema.responses.holds import Holds
 from discovery.api.schema.responses.outages import Outages
 from discovery.api.schema.responses.projects import ProjectList
+from discovery.api.schema.responses.settings import SettingsView
 from discovery.api.schema.responses.syncs import SyncView
 from discovery.api.schema.responses.tokens import TokenView
 from discovery.base.access import join_token
 from discovery.base.conditions import Condition
-from discovery.base.reserved_keys.agents import ClusterSettings
 from discovery.base.traffic.name_servers import NameServer
 from discovery.client.instance import Instance
 from discovery.client.protocol import Response
@@ -106,7 +106,7 @@ class Finding(msgspec.Struct, frozen=True):
     @classmethod
     def of(cls, host: str, condition: Condition) -> Finding:
         """Return the finding for a condition of a host."""
-        return cls(condition.kind, host, condition.what, condition.remedy)
+        return cls("problem" if condition.kind == "problem" else "advice", host, condition.what, condition.remedy)
 
 
 class ClusterFacts(msgspec.Struct, frozen=True):
@@ -126,7 +126,7 @@ class ClusterFacts(msgspec.Struct, frozen=True):
     holds: Holds | None = None
     projects: ProjectList | None = None
     dns_failures: Mapping[NameServer, str] = {}  # why each name server did not answer this host
-    settings: ClusterSettings | None = None  # those of the cluster, if any host has private projects
+    settings: SettingsView | None = None  # those of the cluster, if any host has private projects
     refusing_edge: NodeReport | None = None  # the client's edge, if it does not follow the node that gave these facts
     responses: Mapping[str, Response | None] = {}  # the sources of cluster, agents, outages and holds, for --json
 

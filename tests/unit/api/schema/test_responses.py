@@ -2,12 +2,15 @@
 
 import asyncio
 import contextlib
+import importlib
+import pkgutil
 import subprocess
 import sys
 
 import msgspec
 import pytest
 
+from discovery.api.schema import responses
 from discovery.api.schema.responses.cluster import Cluster, Quotas
 from discovery.api.schema.responses.events import Events
 from discovery.api.schema.responses.instances import Instances, InstanceView
@@ -125,3 +128,22 @@ print(*sys.modules)
     modules = loaded.stdout.split()
     assert "discovery.api.schema.responses.instances" in modules
     assert [name for name in modules if name.startswith(("aiohttp", "discovery.cluster", "discovery.daemon"))] == []
+
+
+def closed_sets(info, place):
+    """Yield the places in a type that accept only the values of this release."""
+    if isinstance(info, msgspec.inspect.LiteralType | msgspec.inspect.EnumType):
+        yield place
+    for field in getattr(info, "fields", ()):
+        yield from closed_sets(field.type, f"{info.cls.__name__}.{field.name}")
+    parts = [getattr(info, name, None) for name in ("type", "item_type", "key_type", "value_type")]
+    for part in (*filter(None, parts), *getattr(info, "types", ()), *getattr(info, "item_types", ())):
+        yield from closed_sets(part, place)
+
+
+def test_response_types_accept_the_new_values_of_a_newer_server():
+    names = [module.name for module in pkgutil.iter_modules(responses.__path__, f"{responses.__name__}.")]
+    values = [value for name in names for value in vars(importlib.import_module(name)).values()]
+    types = [value for value in values if isinstance(value, msgspec.StructMeta) and value.__module__ in names]
+    places = {place for each in types for place in closed_sets(msgspec.inspect.type_info(each), "")}
+    assert places == {"Health.status"}  # no command decodes it

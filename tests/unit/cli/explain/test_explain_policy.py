@@ -3,6 +3,7 @@
 from collections import Counter
 from types import SimpleNamespace
 
+import msgspec
 import pytest
 from msgspec.structs import asdict
 
@@ -141,6 +142,12 @@ def test_filter_that_the_route_cannot_express_gives_no_selection():
     assert policy.filters(facts) is None
     facts.selection, facts.outcomes = None, {}
     assert codes(facts) == ["policy"]
+
+
+def test_instance_without_traffic_has_a_percent_without_decimals():
+    facts = facts_of([instance(1), instance(2, host="n1")], prefer=["host"])
+    facts.outcomes = msgspec.json.decode(msgspec.json.encode(facts.outcomes), type=dict[str, SelectionOutcome])
+    assert [repr(each.percent) for each in policy.report(facts).instances] == ["100.0", "0"]
 
 
 def test_tags_in_the_selection_are_escaped():
