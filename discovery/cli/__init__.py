@@ -29,6 +29,7 @@ def main() -> None:
         from discovery.supervisor import main as supervisor
 
         sys.exit(supervisor.run(supervisor.read_startup(int(fd))))
+    gc.disable()  # imports make little garbage; the group enables it again, and the hook ends within a second
     if sys.argv[1:2] == ["oci-hook"]:  # fast path: the container's start is blocked until the hook returns
         from discovery import mounts
 
@@ -36,9 +37,9 @@ def main() -> None:
             sys.exit(hook.main(sys.argv[2:]))
     # The imports are slow. A daemon must survive a reload meanwhile; the group unblocks SIGHUP for other commands.
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGHUP})
-    gc.disable()  # imports make little garbage; the group enables it again
     from discovery.cli.root import group
 
+    gc.freeze()  # `--help` exits before the group runs, and the collection at exit would visit all these modules
     if isinstance(sys.stdout, io.TextIOWrapper):
         if isinstance(sys.stdout.buffer, io.RawIOBase):  # with PYTHONUNBUFFERED, a signal can cut a write short
             buffered = open(1, "w", buffering=1, encoding=sys.stdout.encoding, closefd=False)  # noqa: SIM115

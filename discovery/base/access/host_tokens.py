@@ -3,13 +3,15 @@
 A host's token is found by its name. Removing the host revokes it and leaves a *tombstone*: a key whose value is the
 Unix time of the removal in milliseconds. It lets the cluster tell the host why it is refused, and keeps a restore from
 bringing the token back.
+
+Every command imports this module for :func:`is_of_edge`, so what only the other functions need is loaded lazily.
 """
 
-import hashlib
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final
+lazy import hashlib
 
-from discovery.base.access.acl import CONTAINERS_PREFIX
+lazy from discovery.base.access.acl import CONTAINERS_PREFIX
 
 NODE_RULES: Final = ("operate",)
 EDGE_RULES: Final = ("read", "register:system/agents")

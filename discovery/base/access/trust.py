@@ -4,11 +4,11 @@ This module imports only the standard library, because the client library uses i
 """
 
 import base64
-import hashlib
 import re
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from typing import Final
+lazy import hashlib  # it is slow to load, and every command imports this module
 
 PATH: Final = "/api/v1/join/ca"
 """The route at which a node publishes its :class:`Bundle`."""

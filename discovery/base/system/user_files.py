@@ -9,10 +9,10 @@ import io
 import os
 import re
 import sys
-import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
+lazy import tomllib
 
 import webencodings
 

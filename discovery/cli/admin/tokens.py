@@ -25,12 +25,13 @@ from discovery.base.validation import name_rules
 from discovery.cli.admin import helm_command
 from discovery.cli.common import decoding, options, output, targets
 from discovery.cli.common.command import Command, Group, as_usage_error, is_given
-from discovery.cli.setup import commands, join_tokens
+from discovery.cli.setup import join_tokens
 from discovery.cli.setup.layout import Layout, default_layout, rewrite
 from discovery.client import http, profile
 from discovery.client.http import API, Client, Response
 from discovery.security import identity
-from discovery.supervisor import upgrade_status
+lazy from discovery.cli.setup import commands  # it is slow to load
+lazy from discovery.supervisor import upgrade_status
 
 PATH: Final = http.API + "tokens"
 FILE: Final = "operator-token"
@@ -217,7 +218,7 @@ def _hint_at_consul_names(allow: Sequence[str]) -> None:
 )
 @click.option(
     "--environment",
-    type=commands.environment_name,
+    type=lambda text: commands.environment_name(text),
     metavar="NAME",
     help="Put the host in this environment, to which --namespace then refers",
 )

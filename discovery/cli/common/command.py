@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 import click
-from click.shell_completion import CompletionItem
+lazy from click.shell_completion import CompletionItem
 
 from discovery.base.system import journal
 from discovery.cli.common import aliases

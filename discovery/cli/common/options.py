@@ -17,7 +17,7 @@ from discovery.base import limits
 from discovery.base.access import host_tokens
 from discovery.base.credentials import client_tls
 from discovery.base.syntax import inputs
-from discovery.base.system import own_address, threads, user_files
+from discovery.base.system import user_files
 from discovery.cli.common import output
 from discovery.cli.common.command import as_usage_error
 from discovery.client import http, profile
@@ -25,6 +25,7 @@ from discovery.client.http import TIMEOUT_S, Client, InvalidServer, Unreachable
 from discovery.client.login import Login
 from discovery.client.servers import to_list
 lazy from discovery.api.schema.responses.services import Namespaces, Services
+lazy from discovery.base.system import own_address, threads
 lazy from discovery.client.follower import Follower  # it loads logging
 
 _SETTINGS: Final = "discovery.settings"

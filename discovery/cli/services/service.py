@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import click
 import msgspec
-from click.shell_completion import CompletionItem
+lazy from click.shell_completion import CompletionItem
 
 from discovery.api.schema.responses.services import ServiceView
 from discovery.base import limits, service_settings

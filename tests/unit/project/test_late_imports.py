@@ -41,7 +41,9 @@ AT_START_UP = {
     "discovery.integrations.dns_primary.names:zone_class",
     "discovery.integrations.dns_primary.primary:__init__",
     "discovery.cli.common.command:_report",  # a usage error
+    "discovery.cli.common.options:_complete",
     "discovery.cli.common.options:_following",
+    "discovery.cli.common.options:address",  # it parses an option
     *(f"{name}:load" for name in mounted("tasks")),
 }
 
