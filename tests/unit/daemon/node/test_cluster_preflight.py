@@ -28,6 +28,7 @@ def edge(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[SimpleName
         def do_GET(self) -> None:
             state.requests.append((self.path, self.headers["Authorization"]))
             self.send_response(state.status)
+            self.send_header("X-Registry-Node", "e1")
             self.end_headers()
             self.wfile.write(json.dumps({"level": state.level}).encode())
 
