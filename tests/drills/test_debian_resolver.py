@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.cli.setup.resolver.decision import DROP_IN
+from discovery.cli.setup.resolver import DROP_IN
 from harness.cluster.debian_hosts import (
     GATEWAY,
     OUTSIDE_ADDRESS,

@@ -41,7 +41,7 @@ from discovery.cli.explain.cluster.diagnosis import diagnose, summarize
 from discovery.cli.explain.cluster.facts import ClusterFacts, Finding, NodeReport, Samples
 from discovery.cli.explain.obstacles import Fleet
 from discovery.cli.setup.layout import default_layout
-from discovery.cli.setup.resolver.decision import DROP_IN as RESOLVER_DROP_IN
+from discovery.cli.setup.resolver import DROP_IN as RESOLVER_DROP_IN
 from discovery.client.http import API, Client, Response, Unreachable
 from discovery.client.instance import Instance
 from discovery.client.protocol import CONNECT_TIMEOUT_S

@@ -12,9 +12,9 @@ from typing import Final
 from discovery.base.naming.private_names import SHORT_NAMES_DOMAIN
 from discovery.base.syntax import inputs
 from discovery.cli.setup.errors import SetupError
+from discovery.cli.setup.resolver import DROP_IN
 
 COMMAND: Final = "discovery setup-resolver"
-DROP_IN: Final = "/etc/systemd/resolved.conf.d/discovery.conf"
 MANUAL: Final = "docs/deploy/hosts.md#hosts"
 ALL_NAMES: Final = "~."
 STUB: Final = "127.0.0.53"

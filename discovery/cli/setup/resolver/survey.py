@@ -6,12 +6,12 @@ from pathlib import Path
 from typing import Final
 
 from discovery.base.system import host, user_files
-from discovery.cli.setup import programs
+from discovery.cli.setup import programs, resolver
 from discovery.cli.setup.resolver import bus, decision, network_manager, networkd
 from discovery.cli.setup.resolver.decision import Link, Resolver, Setting
 
 UNIT: Final = "systemd-resolved.service"
-DROP_IN: Final = Path(decision.DROP_IN)
+DROP_IN: Final = Path(resolver.DROP_IN)
 _SERVICE: Final = "org.freedesktop.resolve1"
 _MANAGER: Final = bus.BusObject(_SERVICE, "/org/freedesktop/resolve1", f"{_SERVICE}.Manager")
 _GLOBAL_INDEXES: Final = (0, 1)  # a global server on loopback has the index of lo
