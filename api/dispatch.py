@@ -24,6 +24,7 @@ from discovery.api.http.server import connection_of
 from discovery.api.request import edge_level, local_reads, member_news
 from discovery.api.request.application import Application
 from discovery.api.request.context import CLIENT, IDEMPOTENCY_KEY, LEVEL, Call
+from discovery.api.request.facts import Fact
 from discovery.api.request.reads import ReadPipeline
 from discovery.api.request.router import Endpoint, Route, Router
 from discovery.api.responses import Responses
@@ -110,7 +111,9 @@ class Dispatcher:
         method = request.method
         endpoint = route.methods.get("GET" if method == "HEAD" else method)
         if endpoint is None or (endpoint.kind == "stream" and method == "HEAD"):
-            return self._other_method(request, route)
+            if method == "OPTIONS":
+                return await self._options(request, route, parameters, query)
+            return self._method_not_allowed(request, route)
         call = Call(self._app, request, parameters, query)
         await self._admission.admit(call, route, endpoint)
 
@@ -178,9 +181,20 @@ class Dispatcher:
         hint = f"did you mean {suggestion}? " if suggestion else "the API is under /api/v1. "
         raise NotFound(f"no such path; {hint}See /docs for all paths")
 
-    def _other_method(self, request: web.BaseRequest, route: Route) -> web.Response:
-        if request.method == "OPTIONS":
-            return self._responses.build(204, None, "", {hdrs.ALLOW: route.allow})
+    async def _options(
+        self, request: web.BaseRequest, route: Route, parameters: dict[str, str], query: str
+    ) -> web.Response:
+        """List the methods of a route. A health route adds its status, because HAProxy probes with OPTIONS."""
+        status = 204
+        if "GET" in route.methods and Fact.REPORTS_HEALTH in route.methods["GET"].facts:
+            try:
+                response = await self._dispatch(request.clone(method="HEAD"), route, parameters, query)
+            except RegistryError as error:
+                response = self._responses.error(request, error)
+            status = response.status
+        return self._responses.build(status, None, "", {hdrs.ALLOW: route.allow})
+
+    def _method_not_allowed(self, request: web.BaseRequest, route: Route) -> web.Response:
         response = self._responses.error(request, MethodNotAllowed(f"{route.pattern} allows only {route.allow}"))
         response.headers[hdrs.ALLOW] = route.allow
         return response

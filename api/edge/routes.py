@@ -43,7 +43,8 @@ def _for_operators(endpoint: Endpoint, forwarder: Forwarder) -> Endpoint:
 
 def _requiring_state(route: Route, endpoint: Endpoint) -> Endpoint:
     """Wrap a read so that it fails until the edge has a state. An empty state would report that nothing exists."""
-    if endpoint.permission == "open" or route.name == "metrics":
+    is_about_process = endpoint.permission == "open" and not route.foreign_api  # Consul's status is the cluster's
+    if is_about_process or route.name == "metrics":
         return endpoint
 
     async def handle(call: Call) -> web.StreamResponse:

@@ -5,6 +5,7 @@ import itertools
 import re
 import time
 from collections.abc import Sequence
+from functools import partial
 from operator import attrgetter
 from typing import Final
 
@@ -262,13 +263,11 @@ async def resolve(call: Call) -> web.StreamResponse:
     return call.read_response(body, index, revision)
 
 
+_probe: Final = partial(Endpoint, responses={200: Health}, permission="open", facts=[Fact.REPORTS_HEALTH])
+
 HEALTH: Final = (
-    Route.of("healthz", "/healthz", GET=Endpoint(healthz, responses={200: Health}, permission="open")),
-    Route.of(
-        "readyz",
-        "/readyz",
-        GET=Endpoint(readyz, frozenset({"for"}), responses={200: Health}, permission="open"),
-    ),
+    Route.of("healthz", "/healthz", GET=_probe(healthz)),
+    Route.of("readyz", "/readyz", GET=_probe(readyz, frozenset({"for"}))),
     Route.of(
         "metrics",
         "/metrics",

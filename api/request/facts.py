@@ -19,6 +19,7 @@ class Fact(Enum):
     SHOWS_INSTANCES = auto()  # so a local client reads the host's view
     NAMES_CONSUL_SERVICE = auto()  # in the path parameter "name"
     SHOWS_KEYS = auto()
+    REPORTS_HEALTH = auto()  # in its status, which a probe may ask for with OPTIONS
     READS_BY_POST = auto()  # the body says what to read
     LISTS_ALL_INSTANCES = auto()  # as a tracker does when it starts
 

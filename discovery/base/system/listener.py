@@ -24,6 +24,8 @@ async def listen(address: str, metrics: Callable[[], bytes], routes: Mapping[str
 
     app = web.Application()
     app.add_routes(web.get(path, handler) for path, handler in {"/metrics": get_metrics, **routes}.items())
+    probes = routes.keys() & {"/healthz", "/readyz"}
+    app.add_routes(web.options(path, routes[path]) for path in probes)  # HAProxy's default method
     runner = web.AppRunner(app, access_log=None, handle_signals=False, shutdown_timeout=1.0)
     await runner.setup()
     try:

@@ -60,8 +60,8 @@ _REFUSED_MESH_PATHS: Final = (
 )  # fmt: skip
 
 ROUTES: Final = (
-    route("status/leader", "each", Fact.NEEDS_NO_STATE, GET=status.leader),
-    route("status/peers", "each", Fact.NEEDS_NO_STATE, GET=status.peers),
+    route("status/leader", "each", Fact.REPORTS_HEALTH, read="open", GET=status.leader),
+    route("status/peers", "each", Fact.REPORTS_HEALTH, read="open", GET=status.peers),
     route("agent/self", "each", GET=status.agent_self),
     route("agent/members", "each", GET=status.members),
     route("agent/metrics", "each", GET=operator.metrics),
@@ -81,8 +81,10 @@ ROUTES: Final = (
     _agent_write("agent/check/register", agent.register_check, recorded_by=recording.check_registration),
     _agent_write("agent/check/deregister/{id+}", agent.deregister_check),
     *map(_check_report, ("pass", "warn", "fail", "update")),
-    _instance_read("agent/health/service/id/{id+}", agent.health_by_id),
-    _instance_read("agent/health/service/name/{name+}", agent.health_by_name, Fact.NAMES_CONSUL_SERVICE),
+    _instance_read("agent/health/service/id/{id+}", agent.health_by_id, Fact.REPORTS_HEALTH),
+    _instance_read(
+        "agent/health/service/name/{name+}", agent.health_by_name, Fact.NAMES_CONSUL_SERVICE, Fact.REPORTS_HEALTH
+    ),
     _instance_read("catalog/services", catalog.services),
     _instance_read("catalog/service/{name+}", catalog.service, Fact.NAMES_CONSUL_SERVICE),
     route("catalog/nodes", "each", GET=catalog.nodes),
@@ -128,7 +130,7 @@ ROUTES: Final = (
     route("coordinate/node/{name+}", "each", GET=status.coordinate_node),
     route("operator/raft/configuration", "each", Fact.NEEDS_NODE, GET=operator.raft_configuration),
     route("operator/raft/peer", "all", write="operate", DELETE=operator.remove_peer),
-    route("operator/autopilot/health", "each", Fact.NEEDS_NODE, GET=operator.autopilot_health),
+    route("operator/autopilot/health", "each", Fact.NEEDS_NODE, Fact.REPORTS_HEALTH, GET=operator.autopilot_health),
     route("operator/autopilot/state", "each", Fact.NEEDS_NODE, GET=operator.autopilot_state),
     route(
         "operator/autopilot/configuration",

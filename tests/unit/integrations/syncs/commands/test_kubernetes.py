@@ -86,6 +86,7 @@ def test_listener_serves_liveness_readiness_and_metrics(invoke: Invoke, monkeypa
             assert "discovery_sync_registry_up 0.0" in metrics
             monkeypatch.setattr(telemetry, "STALL_S_MAX", -1.0)
             assert client.get("/healthz").status == 503
+            assert client.send("OPTIONS", "/healthz", failover_on=frozenset()).status == 503
 
     assert invoke("--listen", address, "-n", "shop", run=probe).exit_code == 0
 
