@@ -172,7 +172,7 @@ class Worker:
         self._depositor = None if settings.keeper_fd is None else Depositor(settings.keeper_fd)
         self._stopping = False
         self._report_at = time.monotonic() + REPORT_INTERVAL_S
-        self._reported_stale = False
+        self._reported_age = (False, False)  # whether the copy was stale, and expired
         self._listen_deadline = float("inf")
         if options.join == "first":
             self._listen_deadline = time.monotonic() + CLOSED_S_MAX
@@ -236,13 +236,13 @@ class Worker:
             self.primary.work()
         if not self.udp and (self.feed.node_waits_for_acks or time.monotonic() >= self._listen_deadline):
             self._start_listening()
-        staleness_changed = self.responder.stale != self._reported_stale  # `discovery status` must see that at once
-        if staleness_changed or time.monotonic() >= self._report_at:
+        age = (self.responder.stale, self.responder.is_expired)  # `discovery status` must see a change at once
+        if age != self._reported_age or time.monotonic() >= self._report_at:
             self._run_periodic_tasks()
 
     def _run_periodic_tasks(self) -> None:
         """Show that the worker is alive, run timeouts, reload changed files, and report the metrics."""
-        self._reported_stale = self.responder.stale
+        self._reported_age = (self.responder.stale, self.responder.is_expired)
         self._report_at = time.monotonic() + REPORT_INTERVAL_S
         self._liveness.touch()
         if os.getppid() != self._parent:
@@ -382,6 +382,7 @@ class Worker:
             "dns_transfers_total": transfers,
             "dns_signatures_refused_total": refused_signatures,
             "dns_stale": int(responder.stale),
+            "dns_expired": int(responder.is_expired),
             "dns_revision": self.feed.revision,
         }
         forwarded = self.forwarding.samples() if self.forwarding is not None else ()

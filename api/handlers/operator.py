@@ -45,6 +45,7 @@ from discovery.base.traffic import health
 from discovery.base.validation import name_rules
 from discovery.cluster.raft.protocol.types import MemberStatus
 from discovery.cluster.registry.metrics import conditions_of
+from discovery.cluster.registry.readiness import DNS_EXPIRED, is_dns_expired
 from discovery.cluster.registry.topics import index_of
 
 EVENTS_QUERY: Final = frozenset({"namespace", "service", "id", "site", "since", "limit", "marks"})
@@ -200,7 +201,10 @@ async def readyz(call: Call) -> web.Response:
     area = area and codec.ascii_lower(area)
     if area is not None and area not in READY_FOR:
         codec.reject("for", f"must be one of {', '.join(READY_FOR)}", area)
-    problems = [problem for problem in call.registry.readiness() if area is None or area in problem.areas]
+    found = list(call.registry.readiness())
+    if is_dns_expired(call.registry.hub):
+        found.append(DNS_EXPIRED)
+    problems = [problem for problem in found if area is None or area in problem.areas]
     if problems:
         errors = tuple(FieldError(problem.name, problem.detail) for problem in problems)
         raise Unavailable("not ready: " + "; ".join(problem.detail for problem in problems), errors)

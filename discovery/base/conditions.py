@@ -60,7 +60,14 @@ SILENT_WORKER: Final = Condition(
     "has a DNS worker that does not respond, so queries time out",
     "a stalled worker is replaced automatically; if this recurs, check the host's CPU and memory",
 )
+MAX_STALE: Final = Condition(
+    "max_stale",
+    "responds to DNS queries with SERVFAIL, because its data is older than dns.max_stale",
+    "it answers again once it has caught up with a leader. If no other name server answers either, set dns.max_stale "
+    "to 0 and send the daemon SIGHUP",
+)
 _BY_METRIC: Final = {
+    "dns_expired": MAX_STALE,
     "tls_certificate_unfit": CERTIFICATE_FILES,
     "tls_certificate_renewal_failing": Condition(
         "certificate_renewal",

@@ -329,6 +329,7 @@ WORKER_CONNECT_S_MAX: Final = 15.0  # a serving worker that does not connect to 
 CHILD_SILENT_S_MAX: Final = 30.0  # a node process or worker whose event loop hangs is killed
 DNS_WORKERS_MAX: Final = 64
 DNS_LINGER_S_MAX: Final = 20  # the largest dns.linger, so that a shutdown takes at most 23 s
+DNS_STALE_S_MAX: Final = 30 * 86_400  # the largest dns.max_stale
 DNS_UDP_BYTES_DEFAULT: Final = 1232  # without dns.udp_max; no usual link fragments a response of this size
 DNS_UDP_BYTES_MAX: Final = 8192  # the largest dns.udp_max, and its default for loopback clients
 DNS_TCP_CONNECTIONS_MAX: Final = 512

@@ -110,6 +110,7 @@ def dns_settings(config: Config, addresses: Sequence[str]) -> dict[str, Any]:
     return {
         "ttl": config.dns.ttl,
         "service_ttl": config.dns.service_ttl,
+        "max_stale": config.dns.max_stale,
         "udp_max": config.dns.udp_max,
         "max_answers": config.dns.max_answers,
         "rate_limit": config.dns.rate_limit,

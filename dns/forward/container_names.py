@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from discovery.base.syntax.inputs import IPV4
 from discovery.dns.forward import project_names, short_names
+from discovery.dns.lookup.answer import not_ready
 from discovery.dns.protocol import codes, name
 from discovery.dns.protocol.message import HEADER_BYTES, Query
 from discovery.dns.protocol.name import Labels
@@ -92,6 +93,8 @@ class ContainerNameHandler:
             meaning = project_names.Meaning()
         if meaning is None:
             return None
+        if self._responder.is_expired:
+            return self._responder.encode(query, not_ready())
         if meaning.is_early:
             return b""
         if self._responder.may_wait and self._newcomers.lacks_rules(zone.hosts, host, self._clock()):
@@ -122,12 +125,12 @@ class ContainerNameHandler:
             return None
         zone = self._zone()
         labels = None if zone is None else short_names.complete(zone, query.labels)
-        if self._responder.catalog is None and (self._responder.settings.subnets_host or has_search_domain):
+        lacks_copy = self._responder.catalog is None or self._responder.is_expired
+        if lacks_copy and (self._responder.settings.subnets_host or has_search_domain):
             if labels is None and not is_unknown_outside:
                 return None
             # A denial would be wrong, and a resolver repeats its query after a failure.
-            not_ready = Response(rcode=codes.SERVFAIL, authoritative=False, ede=codes.EDE_NOT_READY)
-            return self._responder.encode(query, not_ready)
+            return self._responder.encode(query, not_ready())
         if zone is None or labels is None:
             return None
         caller = zone.hosts.of_caller(host)

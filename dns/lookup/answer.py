@@ -91,6 +91,16 @@ def try_resolve(catalog: Catalog, labels: Labels, rtype: int) -> Response:
     return _resolve_out_of_zone(catalog.origin, labels)  # 3
 
 
+def depends_on_copy(response: Response) -> bool:
+    """Return whether a response is about a name that this server is responsible for."""
+    return response.ede != codes.EDE_NOT_AUTHORITATIVE
+
+
+def not_ready() -> Response:
+    """Return the response of a server without a usable copy. It makes a resolver ask its next server."""
+    return Response(rcode=codes.SERVFAIL, authoritative=False, ede=codes.EDE_NOT_READY)
+
+
 def is_in_zone(origin: Origin, labels: Labels) -> bool:
     """Return whether the name is static, or in a local zone other than a reverse zone."""
     return origin.enclosing_zone(labels) is not None

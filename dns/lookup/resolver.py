@@ -35,7 +35,7 @@ from discovery.base.traffic.networks import Networks
 from discovery.base.traffic.reach import CLUSTER_ADDRESS
 from discovery.cluster.feed import catalog_keys
 from discovery.dns.lookup import free_names
-from discovery.dns.lookup.answer import resolve
+from discovery.dns.lookup.answer import depends_on_copy, resolve
 from discovery.dns.protocol import codes, presentation
 from discovery.dns.protocol.name import BadName, Labels, from_text, from_wire, to_text
 from discovery.dns.protocol.sections import Response, RRSet
@@ -418,6 +418,7 @@ class Resolver:
         stale: returns whether that state may be out of date.
         static: the static records.
         hosts: the hosts of the agents. Without them, all clients get the registered addresses.
+        is_expired: returns whether the DNS workers find that state older than ``dns.max_stale``.
     """
 
     def __init__(
@@ -428,8 +429,10 @@ class Resolver:
         stale: Callable[[], bool],
         static: StaticRecords = static_records.NONE,
         hosts: Hosts | None = None,
+        is_expired: Callable[[], bool] = lambda: False,
     ) -> None:
         self._hosts = hosts
+        self._is_expired = is_expired
         self._zone = zone.lower()
         self._source = source
         self._stale = stale
@@ -491,11 +494,14 @@ class Resolver:
         packed = ipaddress.ip_address(client).packed if client else b""
         source = source or self._source()
         ttl_max = self.ttl_max
+        not_ready = {"rcode": codes.RCODE_TEXT[codes.SERVFAIL], "answers": [], "stale": True, "ttl_max": ttl_max}
         if source is None:
-            return {"rcode": codes.RCODE_TEXT[codes.SERVFAIL], "answers": [], "stale": True, "ttl_max": ttl_max}
+            return not_ready
         network = self._networks.match(packed)
         catalog = StoreCatalog(self._origin, source, network, client=packed, hosts=self._hosts, is_stale=self._stale())
         response = catalog.resolve(labels, rtype)
+        if self._is_expired() and depends_on_copy(response):
+            return not_ready
         records = [record for rrset in response.answer for record in _format_records(rrset, labels)]
         return {
             "rcode": codes.RCODE_TEXT[response.rcode],

@@ -10,6 +10,7 @@ stale after ``limits.STALE_AFTER_S``, and reconnects.
 """
 
 import logging
+import math
 import os
 import socket
 from collections import defaultdict, deque
@@ -88,6 +89,7 @@ class FeedClient:
         self._sock: socket.socket | None = None
         self._connect_at = clock()
         self._leader_seen_at = clock()  # when the node was last known to have a leader
+        self._has_age = False  # whether that is known, rather than only the time of the node's start
         self._heard_at = clock()  # when the node last reported its state
         self._was_stale = False  # at or since the last review of the marks
         self._has_leader = False
@@ -144,7 +146,17 @@ class FeedClient:
             self._was_stale = True
             if self._work is None:  # the zone must not change in the middle of a frame
                 self._review_marks()
-        return max(0.0, self._connect_at - now) if self._sock is None else 1.0
+        wait_s = max(0.0, self._connect_at - now) if self._sock is None else 1.0
+        if self._responder.settings.max_stale:
+            wait_s = min(wait_s, self._review_age())
+        return wait_s
+
+    def _review_age(self) -> float:
+        """Apply ``dns.max_stale``, and return the seconds until the copy expires. That is infinite if it has."""
+        age_s = self._clock() - self._leader_seen_at if self._has_age else math.inf
+        left_s = self._responder.settings.max_stale - age_s
+        self._responder.is_expired = left_s <= 0
+        return left_s if left_s > 0 else math.inf
 
     def _review_marks(self) -> None:
         """Make the zone ignore the marks whose end would not reach this worker."""
@@ -428,6 +440,9 @@ class FeedClient:
         since = self._clock() - (0 if frame.leader else frame.stale_ms / 1000)
         self._leader_seen_at = since if frame.leader else min(self._leader_seen_at, since)
         self.revision = max(self.revision, frame.revision) if self._zone is not None else 0
+        self._has_age = self._has_age or frame.leader or frame.has_age
+        if self._responder.settings.max_stale:
+            self._review_age()
         self._responder.stale = self.stale()
         self._heard_at = self._clock()
         self._review_marks()

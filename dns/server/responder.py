@@ -27,7 +27,7 @@ from msgspec.structs import replace
 
 from discovery.base import limits
 from discovery.base.traffic.hosts import Hosts
-from discovery.dns.lookup.answer import resolve, try_resolve
+from discovery.dns.lookup.answer import depends_on_copy, not_ready, resolve, try_resolve
 from discovery.dns.lookup.selected import Planned
 from discovery.dns.protocol import codes, edns, message
 from discovery.dns.protocol.cookies import Cookies
@@ -142,6 +142,7 @@ class Responder:
         self._forwarded_queries: Container[bytes] = ()
         self._forwarded_hits = {codes.NOERROR: 0, codes.NXDOMAIN: 0}  # other responses are not cached
         self._stale = False
+        self._is_expired = False
 
         self.options = EdnsOptions(settings.node, cookies, wall_clock)
         self._address_of: Callable[[Any], bytes] = packed_address  # returns the packed address of ``_sender``
@@ -216,6 +217,18 @@ class Responder:
     def stale(self, stale: bool) -> None:
         if stale != self._stale:
             self._stale = stale
+            self._cache.clear()
+            self._fast_path.clear()
+
+    @property
+    def is_expired(self) -> bool:
+        """Whether the zone is older than ``dns.max_stale``. Its names then get SERVFAIL, which no cache holds."""
+        return self._is_expired
+
+    @is_expired.setter
+    def is_expired(self, is_expired: bool) -> None:
+        if is_expired != self._is_expired:
+            self._is_expired = is_expired
             self._cache.clear()
             self._fast_path.clear()
 
@@ -499,7 +512,7 @@ class Responder:
             return None
         reply = self.encode(query, response)
         common = common_form(query)
-        if common is not None and self.catalog is not None:
+        if common is not None and self.catalog is not None and not self._is_expired:
             self._remember(common, response, reply if common == query else None)
         return reply
 
@@ -639,9 +652,11 @@ class Responder:
         if query.rclass == codes.CH:
             return self._resolve_chaos(query)
         if self.catalog is None:
-            return Response(rcode=codes.SERVFAIL, authoritative=False, ede=codes.EDE_NOT_READY)
+            return not_ready()
         look_up = try_resolve if may_postpone else resolve
         response = look_up(self.catalog, query.labels, query.rtype)
+        if self._is_expired and depends_on_copy(response):
+            return not_ready()
         if self._key_prefix in self._newcomer_tags and response.answer:
             return replace(response, is_provisional=True, roster=None)  # without a roster, it is not cached
         return response

@@ -21,6 +21,7 @@ class DnsSettings(msgspec.Struct, frozen=True):
     Args:
         ttl: the default and maximum TTL, in seconds.
         service_ttl: the TTL of a service that sets none, if that differs from ``ttl``.
+        max_stale: the age of the copy, in seconds, from which the zones get SERVFAIL. 0 means no limit.
         udp_max: the maximum UDP response size in bytes, for clients whose EDNS size allows it. 0 if it is not set.
         max_answers: the maximum number of records of one type in a response.
         rate_limit: UDP responses per second to one client network (/24 or /56). 0 disables the limit.
@@ -57,6 +58,7 @@ class DnsSettings(msgspec.Struct, frozen=True):
 
     ttl: int = 5
     service_ttl: int | None = None
+    max_stale: int = 0
     udp_max: int = 0
     max_answers: int = limits.DNS_ANSWERS_DEFAULT
     rate_limit: int = 200

@@ -15,7 +15,7 @@ RELOADABLE: Final = frozenset({
     "networks", "dns.ttl", "dns.udp_max", "dns.max_answers", "dns.rate_limit", "dns.rate_slip", "dns.rate_exempt",
     "dns.forward", "dns.forward_clients", "dns.reverse_zones", "dns.tsig_keys", "dns.notify", "dns.update_keys",
     "dns.extra_zones", "dns.hosts_files", "dns.zone_files", "dns.only_passing", "dns.filter_aaaa", "dns.query_log",
-    "dns.clients", "dns.txt_meta", "dns.service_ttl", "log.format", "log.level",
+    "dns.clients", "dns.txt_meta", "dns.service_ttl", "dns.max_stale", "log.format", "log.level",
 })  # fmt: skip
 
 

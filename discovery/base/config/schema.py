@@ -166,6 +166,9 @@ OPTIONS: Final[tuple[Option, ...]] = (
            default_note="2, or 1 at an edge or with fewer than 2 CPUs"),
     Option("dns.linger", "integer", DNS, "TIME",
            "Keep answering queries for this long after SIGTERM, while a load balancer notices that HTTP has stopped"),
+    Option("dns.max_stale", "integer", DNS, "TIME",
+           "Respond with SERVFAIL once this host has been cut off for this long, so that resolvers ask their next "
+           "server; 0 keeps answering"),
     Option("dns.ttl", "integer", DNS, "TIME",
            "Maximum TTL of a service, and TTL of other records, such as 5 (seconds) or 1m"),
     Option("dns.service_ttl", "integer", DNS, "TIME", "TTL of a service that sets none, up to --dns-ttl"),
@@ -300,7 +303,7 @@ class Http(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Dns(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Section ``[dns]``. ``linger`` and the TTLs are in seconds, and ``udp_max`` in bytes."""
+    """Section ``[dns]``. ``linger``, ``max_stale`` and the TTLs are in seconds, and ``udp_max`` in bytes."""
 
     listen: tuple[str, ...] = ("127.0.0.1:8600",)
     tls_listen: tuple[str, ...] = ()
@@ -330,6 +333,7 @@ class Dns(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     clients: tuple[str, ...] = ("default",)
     txt_meta: str = "none"
     query_log: int = 0
+    max_stale: int = 0
 
     @property
     def consul_zones(self) -> tuple[str, ...]:

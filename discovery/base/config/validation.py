@@ -346,6 +346,14 @@ def _check_ranges(config: Config, raw: RawConfig) -> None:
             raw.reject(key, f"must be {minimum}..{maximum}", value)
 
 
+def _check_max_stale(config: Config, raw: RawConfig) -> None:
+    """Reject an age that the copy of a healthy host can have."""
+    max_stale = config.dns.max_stale
+    if max_stale and not limits.STALE_AFTER_S <= max_stale <= limits.DNS_STALE_S_MAX:
+        rule = f"must be {limits.STALE_AFTER_S:g}..{limits.DNS_STALE_S_MAX} seconds, or 0 for no limit"
+        raw.reject("dns.max_stale", rule, max_stale)
+
+
 def _check_service_ttl(config: Config, raw: RawConfig) -> None:
     """Only warn, because an error would stop the upgrade of a host that runs with these values."""
     ttl, service_ttl = config.dns.ttl, config.dns.service_ttl
@@ -613,6 +621,7 @@ _RULES: Final[tuple[Callable[[Config, RawConfig], None], ...]] = (
     _check_peer_certificate,
     _check_https_certificate,
     _check_ranges,
+    _check_max_stale,
     _check_service_ttl,
     _check_backup,
     _check_services_dir,

@@ -368,7 +368,8 @@ def _about_name(facts: Facts, resolves: bool | None, names: list[str]) -> Iterat
         remedy = "Change the instance address, external name or static record that leads back to the name."
         yield Finding("error", "cname_loop", "The name leads into a loop of CNAMEs.", remedy)
     elif facts.rcode == "SERVFAIL":
-        yield Finding("error", "servfail", "The server has not loaded the registry.", "Run discovery status.")
+        message = "The server has not loaded the registry, or its copy is older than dns.max_stale."
+        yield Finding("error", "servfail", message, "Run discovery status.")
     if facts.subject_missing:
         noun, command = ("node", "catalog/nodes") if target.kind == "node" else ("prepared query", "query")
         remedy = f"{guess}GET /v1/{command} lists them."

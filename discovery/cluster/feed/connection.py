@@ -274,14 +274,16 @@ class WorkerConnection(asyncio.Protocol):
             logger.warning("feed: send backlog is full, disconnecting DNS worker %d (pid %d)", self.worker, self.pid)
             self.abort()
 
-    def send_state(self, leader: bool, stale_ms: int, revision: int, counted: bool, removed: bool = False) -> None:
+    def send_state(
+        self, leader: bool, stale_ms: int, revision: int, counted: bool, removed: bool = False, has_age: bool = True
+    ) -> None:
         """Send a :class:`frames.State`. ``revision`` and ``counted`` are included only after all earlier changes."""
         if self.phase == "new" or not self._writable.is_set():
             return
         following = self.phase == "following"
         if following:
             self.revision = max(self.revision, revision)
-        self.send(frames.State(leader, stale_ms, revision if following else 0, counted and following, removed))
+        self.send(frames.State(leader, stale_ms, revision if following else 0, counted and following, removed, has_age))
 
     def send(self, frame: frames.FromNode) -> None:
         """Send a frame that needs no acknowledgment."""

@@ -236,6 +236,8 @@ class State(msgspec.Struct, frozen=True, array_like=True, tag="state"):
             worker, which then keeps its own revision.
         counted: the node now waits for this worker before acknowledging writes, and all earlier writes have been sent.
         removed: the host was removed from the cluster, so the worker must not serve its copy.
+        has_age: whether ``stale_ms`` is the age of the state. A node that has not been current since it started can
+            only count from its start.
     """
 
     leader: bool
@@ -243,6 +245,7 @@ class State(msgspec.Struct, frozen=True, array_like=True, tag="state"):
     revision: int = 0
     counted: bool = False
     removed: bool = False
+    has_age: bool = True
 
 
 class Updated(msgspec.Struct, frozen=True, array_like=True, tag="updated"):

@@ -99,7 +99,7 @@ class FeedHub:
         self._dns_revision = 0  # the last revision that affected DNS
         # By PID: the history ID and revision in the Hello of a worker that was already bound.
         self._initial_copies: dict[int, tuple[str, int]] = {}
-        self._state = (False, 0)  # whether a leader is known, and the ms without one
+        self._state = (False, 0, False)  # whether a leader is known, the ms without one, and whether that is an age
         self._is_removed = False
 
         self._server: asyncio.Server | None = None
@@ -221,9 +221,9 @@ class FeedHub:
         if self._timer is None or self._timer_at > self.clock() + limits.VISIBLE_TIMEOUT_S:
             self._schedule_check()
 
-    def publish_state(self, leader: bool, stale_ms: int) -> None:
+    def publish_state(self, leader: bool, stale_ms: int, *, has_age: bool = True) -> None:
         """Send the node's freshness to the workers. Called on every change and once a second."""
-        self._state = (leader, stale_ms)
+        self._state = (leader, stale_ms, has_age)
         for connection in self._connections:
             if connection.phase == "waiting":
                 self._sync(connection)
@@ -423,8 +423,8 @@ class FeedHub:
     def _send_state(self, connection: WorkerConnection) -> None:
         revision = self._store.revision if self._store is not None else 0
         counted = connection.pid in self._on_port and (connection.bound or self._all_have_copies())
-        has_leader, stale_ms = self._state
-        connection.send_state(has_leader, stale_ms, revision, counted, self._is_removed)
+        has_leader, stale_ms, has_age = self._state
+        connection.send_state(has_leader, stale_ms, revision, counted, self._is_removed, has_age)
 
     def _all_have_copies(self) -> bool:
         """Return whether every worker on the port has a copy.

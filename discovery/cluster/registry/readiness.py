@@ -1,12 +1,14 @@
 """Readiness and staleness of a node, derived from the Raft status. No I/O."""
 
 from collections.abc import Callable, Iterator, Sequence
+from itertools import chain
 from typing import Final
 
 import msgspec
 
 from discovery.base import feature_levels, limits
-from discovery.base.conditions import Condition
+from discovery.base.conditions import MAX_STALE, Condition
+from discovery.cluster.feed.server import FeedHub
 from discovery.cluster.raft.protocol.status import MemberStatus
 from discovery.cluster.raft.protocol.types import RaftStatus
 
@@ -42,6 +44,10 @@ class Problem(msgspec.Struct, frozen=True):
     areas: frozenset[str]
 
 
+DNS_EXPIRED: Final = Problem(MAX_STALE.name, f"this host {MAX_STALE.what}", frozenset({"dns"}))
+"""Only for ``/readyz``. A start or a reload must not wait for its end, or nobody could lift the limit in an outage."""
+
+
 def problems(
     status: RaftStatus, bootstrapped: bool, workers_behind: Sequence[str], bootstrap: str = ""
 ) -> list[Problem]:
@@ -72,6 +78,12 @@ def problems(
         reasons.append(Problem("applied", "this node is still catching up with the leader's log", ALL))
     reasons += [Problem("dns_workers", detail, frozenset({"dns"})) for detail in workers_behind]
     return reasons
+
+
+def is_dns_expired(hub: FeedHub) -> bool:
+    """Return whether a DNS worker reports that its copy is older than ``dns.max_stale``."""
+    samples = chain.from_iterable(hub.stats().values())
+    return any(sample.value for sample in samples if sample.name == "dns_expired")
 
 
 def _old_members(status: RaftStatus) -> list[MemberStatus]:
@@ -116,7 +128,7 @@ class Freshness:
         self._clock = clock
         self._refreshed_at = float("-inf")
         self._stale_s = 0.0
-        self._knows_leader = self._is_removed = False
+        self._knows_leader = self._is_removed = self._has_age = False
 
     def invalidate(self) -> None:
         """Discard the cached status after a leadership change."""
@@ -126,6 +138,11 @@ class Freshness:
         """Return the ms since the state was last known to hold everything committed; 0 for a single node."""
         elapsed_s = self._refresh() - self._refreshed_at
         return round((self._stale_s + elapsed_s) * 1000) if self._stale_s else 0
+
+    def has_age(self) -> bool:
+        """Return whether the state has been current since the start. If not, it is older than its staleness says."""
+        self._refresh()
+        return self._has_age
 
     def has_leader(self) -> bool:
         """Return whether a leader is known, and this node keeps up with it."""
@@ -145,5 +162,6 @@ class Freshness:
             self._refreshed_at = now
             self._knows_leader = status.leader is not None
             self._stale_s = status.stale_s
+            self._has_age = status.caught_up and status.member_role != "unknown"
             self._is_removed = status.member_role == "removed"
         return now

@@ -379,7 +379,7 @@ class Registry:
         """Tell the DNS workers whether the state is current, and again as soon as that may change."""
         is_current = self.has_leader()
         staleness_ms = self.staleness_ms()
-        self.hub.publish_state(is_current, 0 if is_current else staleness_ms)
+        self.hub.publish_state(is_current, 0 if is_current else staleness_ms, has_age=self._freshness.has_age())
 
         if self._freshness_timer is not None:
             self._freshness_timer.cancel()

@@ -34,6 +34,7 @@ from discovery.base.system.tasks import BackgroundTasks
 from discovery.cluster.catalog.checks.allowlist import Allowlist
 from discovery.cluster.raft.protocol.status import CertificateStatus
 from discovery.cluster.registry.agent_directory import AgentDirectory
+from discovery.cluster.registry.readiness import is_dns_expired
 from discovery.cluster.registry.served import ServedRegistry
 from discovery.cluster.store import Store
 from discovery.daemon.frontend import external_urls
@@ -283,4 +284,6 @@ def _create_resolver(settings: NodeSettings, registry: ServedRegistry) -> Resolv
         return registry.staleness_ms() >= limits.STALE_AFTER_S * 1000
 
     dns = msgspec.convert(settings.dns, DnsSettings)
-    return Resolver(settings.config.zone, dns, source, stale, static_file.read(dns), AgentDirectory.of(registry).hosts)
+    hosts = AgentDirectory.of(registry).hosts
+    is_expired = partial(is_dns_expired, registry.hub)
+    return Resolver(settings.config.zone, dns, source, stale, static_file.read(dns), hosts, is_expired)

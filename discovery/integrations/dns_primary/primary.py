@@ -36,7 +36,7 @@ class Primary:
                 fallback.responder,
                 keys,
                 origin.name,
-                lambda: feed.zone,
+                lambda: None if fallback.responder.is_expired else feed.zone,
                 time.monotonic,
                 time.time,
                 fallback,

@@ -10,7 +10,7 @@ from typing import Final
 
 from discovery.api.schema.responses.cluster import Member
 from discovery.api.schema.responses.outages import Outages
-from discovery.base.conditions import Condition
+from discovery.base.conditions import MAX_STALE, Condition
 from discovery.base.text import counted
 from discovery.cli.explain.cluster import contents, hosts, projects, quorum, security
 from discovery.cli.explain.cluster.facts import ClusterFacts, Finding, NodeReport, is_pod
@@ -45,6 +45,8 @@ def diagnose(facts: ClusterFacts) -> list[Finding]:
 def _diagnose_edge(edge: NodeReport, facts: ClusterFacts) -> list[Finding]:
     """Return the findings of an edge that follows no node."""
     raised = edge.conditions
+    if _is_expired(edge) and MAX_STALE not in raised:  # the conditions need a token, which it may be unable to verify
+        raised = [*raised, MAX_STALE]
     own = [Finding.of(edge.id, condition) for condition in raised]
     is_explained = any(condition.name in ("token", lost_data.OTHER_CLUSTER, "lag") for condition in raised)
     return own if is_explained else [_cut_off(edge, facts), *own]
@@ -145,8 +147,14 @@ def _not_bootstrapped(facts: ClusterFacts) -> Finding:
     return Finding("problem", "", f"has not formed yet: waiting for {missing or 'its members to agree'}", remedy)
 
 
+def _is_expired(edge: NodeReport) -> bool:
+    return MAX_STALE.name in dict(edge.readiness_failures)
+
+
 def _cut_off(edge: NodeReport, facts: ClusterFacts) -> Finding:
-    what = f"has had {dict(edge.readiness_failures).get('leader', 'a slow link')}, and serves its last known state"
+    what = f"has had {dict(edge.readiness_failures).get('leader', 'a slow link')}"
+    if not _is_expired(edge):
+        what += ", and serves its last known state"
     if leaderless := facts.leaderless_members:
         remedy = (
             f"run `discovery status` on {leaderless[0]}, which responds but has no leader. "

@@ -197,6 +197,8 @@ def check_readiness(facts: ClusterFacts) -> Iterator[Finding]:
                 continue  # the condition names the cause
             elif name == "dns_workers" and conditions.SILENT_WORKER in node.conditions:
                 continue
+            elif name == conditions.MAX_STALE.name:
+                yield Finding.of(node.id, conditions.MAX_STALE)  # equal to its condition's, if that could be read
             elif name != "leader" or facts.has_leader:  # without a leader, one finding covers the entire cluster
                 what = f"cannot write: {detail}" if name == "disk" else f"is not ready ({name}): {detail}"
                 yield Finding("problem", node.id, what, REMEDIES.get(name, REMEDIES[""]))

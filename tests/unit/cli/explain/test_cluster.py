@@ -546,3 +546,13 @@ def test_host_behind_nat_replaces_the_findings_that_blame_a_firewall(silent_peer
     assert Finding.of("e1", cause) in findings
     assert Finding.of("e1", silent) not in findings
     assert (Finding.of("e2", silent) in findings) is blames_firewall
+
+
+def test_cut_off_edge_says_that_it_is_past_max_stale_although_it_cannot_verify_the_token() -> None:
+    failures = (("leader", "no contact with a node for 9 s"), ("max_stale", "too old"))
+    edge = node("w1", {"leader": None}, readiness_failures=failures)
+
+    cut_off, expired = diagnose(ClusterFacts(msgspec.structs.replace(edge.cluster, members=[]), [edge]))
+
+    assert "serves its last known state" not in cut_off.what
+    assert "dns.max_stale" in expired.what

@@ -11,7 +11,7 @@ from discovery.base.traffic.projects import CallerGroup, ContainerService, Group
 from discovery.dns.forward import handler
 from discovery.dns.forward.project_names import WAIT_AGAIN_S, WAIT_S_MAX
 from harness.fakes.dns_case import instance
-from harness.fakes.forwarding_worker import MEMBER, STRANGER, Server
+from harness.fakes.forwarding_worker import MEMBER, OUTSIDE, STRANGER, Server
 
 SHOP, BLOG, LONER, NEWCOMER, ON_DEFAULT_BRIDGE = "172.18.0.2", "172.18.0.3", "172.18.0.4", "172.18.0.5", "172.17.0.5"
 OWN_HOST, THIRD_HOST = "10.0.0.1", "10.0.0.3"
@@ -501,3 +501,16 @@ def test_environment_gets_other_services_but_no_other_containers(staging):
     assert staging.ask("web.default", SHOP) == "10.1.0.1"
     assert staging.ask("cache.default", SHOP) == "NOERROR"
     assert staging.ask("db.staging--shop.svc.cluster.local", MEMBER) == "NOERROR"
+
+
+@pytest.mark.parametrize("name", ["db", "db.example.net", "db.shop_back", "new", "new.shop"])
+def test_copy_older_than_max_stale_neither_gives_nor_denies_a_containers_name(server, name):
+    server.responder.is_expired = True
+
+    assert server.ask(name, SHOP) == "SERVFAIL"
+
+
+def test_copy_older_than_max_stale_does_not_stop_forwarding(server):
+    server.responder.is_expired = True
+
+    assert server.ask("db.example.net", BLOG) == OUTSIDE["db.example.net."]

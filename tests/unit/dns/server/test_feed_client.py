@@ -39,11 +39,11 @@ class Clock:
 class Rig:
     """A feed client with its fake node and its responder."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, settings: DnsSettings = DnsSettings()) -> None:  # noqa: B008
         self.clock = Clock()
         self.loop = Loop()
         self.node = FeedNode(path)
-        self.responder = Responder(DnsSettings())
+        self.responder = Responder(settings)
         self.feed = FeedClient(
             self.loop, str(path), 3, Origin("cluster.local", DnsSettings()), self.responder, self.clock
         )
@@ -542,3 +542,69 @@ def test_worker_ignores_the_marks_whose_end_would_not_reach_it(rig: Rig) -> None
 
     rig.send(frames.State(leader=True, stale_ms=0))
     assert rig.addresses() == {"10.0.0.1", "10.0.0.2"}
+
+
+# dns.max_stale
+
+
+@pytest.fixture
+def strict(tmp_path: Path) -> Iterator[Rig]:
+    """A worker with ``dns.max_stale = 10``."""
+    rig = Rig(tmp_path / "feed", DnsSettings(max_stale=10))
+    rig.connect()
+    yield rig
+    rig.feed._disconnect("end of test")
+    rig.node.close()
+
+
+def rcodes(rig: Rig, name: str = NAME) -> set[str]:
+    """Ask often enough to fill every cache, over UDP and TCP."""
+    replies = [rig.responder.handle_datagram(query_packet(name)) for _ in range(3)]
+    replies.append(rig.responder.handle_message(query_packet(name)))
+    return {dnslib.RCODE[dnslib.DNSRecord.parse(reply).header.rcode] for reply in replies}
+
+
+def test_without_max_stale_a_copy_is_served_for_ever(rig: Rig) -> None:
+    rig.connect()
+    rig.sync(WEB)
+    rig.send(frames.State(leader=False, stale_ms=10**10, has_age=False))
+    assert rcodes(rig) == {"NOERROR"}
+
+
+@pytest.mark.parametrize(
+    ("name", "rcode"),
+    [(NAME, "NOERROR"), ("new.default.svc.cluster.local", "NXDOMAIN"), ("1.0.0.10.in-addr.arpa", "NOERROR")],
+)
+def test_copy_older_than_max_stale_gives_servfail_until_it_is_current(strict: Rig, name: str, rcode: str) -> None:
+    strict.sync(WEB)
+    strict.send(frames.State(leader=False, stale_ms=9_900))
+    assert rcodes(strict, name) == {rcode}
+
+    strict.clock.now += 0.2
+    strict.pump()
+    assert rcodes(strict, name) == {"SERVFAIL"}
+
+    strict.send(frames.State(leader=True, stale_ms=0))
+    assert rcodes(strict, name) == {rcode}
+
+
+def test_worker_of_a_frozen_node_wakes_up_for_max_stale(strict: Rig) -> None:
+    strict.sync(WEB)
+    strict.clock.now += 9.75
+    assert strict.feed.tick() == pytest.approx(0.25)
+
+    strict.clock.now += 0.25
+    strict.feed.tick()
+    assert rcodes(strict) == {"SERVFAIL"}
+
+
+def test_restart_of_a_cut_off_node_does_not_make_its_copy_young(strict: Rig) -> None:
+    restarted = frames.State(leader=False, stale_ms=100, has_age=False)
+    strict.send(restarted, frames.Begin("h", 10, 10), frames.Items((WEB,)), frames.End(10))
+    assert rcodes(strict) == {"SERVFAIL"}
+
+
+def test_worker_that_outlives_its_node_process_knows_the_age_of_its_copy(strict: Rig) -> None:
+    strict.sync(WEB)
+    strict.send(frames.State(leader=False, stale_ms=100, has_age=False))
+    assert rcodes(strict) == {"NOERROR"}
