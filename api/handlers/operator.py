@@ -45,7 +45,7 @@ from discovery.base.traffic import health
 from discovery.base.validation import name_rules
 from discovery.cluster.raft.protocol.types import MemberStatus
 from discovery.cluster.registry.metrics import conditions_of
-from discovery.cluster.registry.readiness import DNS_EXPIRED, is_dns_expired
+from discovery.cluster.registry.readiness import DNS_EXPIRED
 from discovery.cluster.registry.topics import index_of
 
 EVENTS_QUERY: Final = frozenset({"namespace", "service", "id", "site", "since", "limit", "marks"})
@@ -202,7 +202,7 @@ async def readyz(call: Call) -> web.Response:
     if area is not None and area not in READY_FOR:
         codec.reject("for", f"must be one of {', '.join(READY_FOR)}", area)
     found = list(call.registry.readiness())
-    if is_dns_expired(call.registry.hub):
+    if call.registry.hub.is_expired():
         found.append(DNS_EXPIRED)
     problems = [problem for problem in found if area is None or area in problem.areas]
     if problems:

@@ -348,6 +348,11 @@ class FeedHub:
         """Return the latest metrics of each worker, by worker index."""
         return {connection.worker: connection.samples for connection in self._connections if connection.worker >= 0}
 
+    def is_expired(self) -> bool:
+        """Return whether a worker reports that its copy is older than ``dns.max_stale``."""
+        samples = (sample for connection in self._connections for sample in connection.samples)
+        return any(sample.value for sample in samples if sample.name == "dns_expired")
+
     # Callbacks from connections
 
     def on_connect(self, connection: WorkerConnection) -> None:

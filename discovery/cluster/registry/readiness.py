@@ -1,14 +1,12 @@
 """Readiness and staleness of a node, derived from the Raft status. No I/O."""
 
 from collections.abc import Callable, Iterator, Sequence
-from itertools import chain
 from typing import Final
 
 import msgspec
 
 from discovery.base import feature_levels, limits
 from discovery.base.conditions import MAX_STALE, Condition
-from discovery.cluster.feed.server import FeedHub
 from discovery.cluster.raft.protocol.status import MemberStatus
 from discovery.cluster.raft.protocol.types import RaftStatus
 
@@ -78,12 +76,6 @@ def problems(
         reasons.append(Problem("applied", "this node is still catching up with the leader's log", ALL))
     reasons += [Problem("dns_workers", detail, frozenset({"dns"})) for detail in workers_behind]
     return reasons
-
-
-def is_dns_expired(hub: FeedHub) -> bool:
-    """Return whether a DNS worker reports that its copy is older than ``dns.max_stale``."""
-    samples = chain.from_iterable(hub.stats().values())
-    return any(sample.value for sample in samples if sample.name == "dns_expired")
 
 
 def _old_members(status: RaftStatus) -> list[MemberStatus]:

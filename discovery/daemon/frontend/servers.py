@@ -34,7 +34,6 @@ from discovery.base.system.tasks import BackgroundTasks
 from discovery.cluster.catalog.checks.allowlist import Allowlist
 from discovery.cluster.raft.protocol.status import CertificateStatus
 from discovery.cluster.registry.agent_directory import AgentDirectory
-from discovery.cluster.registry.readiness import is_dns_expired
 from discovery.cluster.registry.served import ServedRegistry
 from discovery.cluster.store import Store
 from discovery.daemon.frontend import external_urls
@@ -285,5 +284,4 @@ def _create_resolver(settings: NodeSettings, registry: ServedRegistry) -> Resolv
 
     dns = msgspec.convert(settings.dns, DnsSettings)
     hosts = AgentDirectory.of(registry).hosts
-    is_expired = partial(is_dns_expired, registry.hub)
-    return Resolver(settings.config.zone, dns, source, stale, static_file.read(dns), hosts, is_expired)
+    return Resolver(settings.config.zone, dns, source, stale, static_file.read(dns), hosts, registry.hub.is_expired)

@@ -46,6 +46,7 @@ class MemoryRegistry:
             killed=0,
             children=[("node", 1, 0.0)],
             stats=lambda: samples,
+            is_expired=lambda: False,
             workers=lambda: [(0, 0, True), (1, None, False)],
         )
         self.index = 0

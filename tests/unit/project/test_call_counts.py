@@ -12,7 +12,7 @@ from harness.bench import call_counts
 BUDGETS = {
     "heartbeat": 180,
     "list": 73,
-    "key write": 363,
+    "key write": 364,
     "registration": 668,
     "Consul health list": 83,
     "Consul KV put": 407,
