@@ -121,6 +121,17 @@ def test_client_of_another_proxy_must_state_its_address(operator):
     operator.resolves(f"hidden.{ZONE}")
 
 
+@pytest.mark.parametrize("port", [TRUSTED, UNTRUSTED])
+def test_eureka_client_with_a_placeholder_gets_its_address_through_any_proxy(operator, port):
+    app, name = operator.machines["app"], f"eureka-{port}"
+    instance = {"app": name, "ipAddr": "127.0.0.1", "hostName": "localhost", "dataCenterInfo": {"name": "MyOwn"}}
+    options = f"-u eureka:$DISCOVERY_TOKEN --json '{json.dumps({'instance': instance})}'"
+
+    app.output(f"curl -fsS {options} {url_of(operator, 'front', port)}/eureka/apps/{name}")
+
+    operator.resolves(f"{name}.{ZONE}", app.address)
+
+
 def test_client_of_a_proxy_on_the_agents_host_is_not_local(operator):
     check = {"HTTP": "http://localhost:8500/healthz", "Interval": "10s"}
     url = f"{url_of(operator, EDGE, TRUSTED)}/v1/agent/service/register"

@@ -276,6 +276,8 @@ def test_variable_error_names_the_variable() -> None:
         ({"dns_ttl": 2**31}, "--dns-ttl: must be 0..2147483647"),
         ({"dns_udp_max": 511}, "--dns-udp-max: must be 512..8192"),
         ({"dns_max_answers": 4097}, "--dns-max-answers: must be 1..4096"),
+        ({"http_trusted_proxy": ("nginx.example",)}, "--http-trusted-proxy: must be networks such as 10.0.0.0/8"),
+        ({"dns_max_stale": "1s"}, "--dns-max-stale: must be 2..2592000 seconds, or 0 for no limit"),
         ({"dns_reverse_zones": ("10.0.0.1/8",)}, "--dns-reverse-zones: must be networks such as 10.0.0.0/8"),
         ({"network": ("blue",)}, "--network: must be NAME=CIDR"),
         ({"network": ("B_1=10.0.0.0/8",)}, "--network: must have names that are DNS labels"),
