@@ -14,7 +14,7 @@ from discovery.api.schema import codec
 from discovery.api.schema.responses.holds import HoldEffect, ServiceEffect
 from discovery.base.model import OWN_SERVICE, Instance, InstanceRecord
 from discovery.base.naming import sites
-from discovery.base.traffic import holds
+from discovery.base.traffic import holds, selection
 
 QUERY: Final = frozenset({"namespace", "service", "id", "host", "address", "host_maintenance"})
 
@@ -89,7 +89,25 @@ async def _effect(call: Call, selected: list[Instance], suspects: int) -> Servic
         suspect_after=max(suspects - leaving_suspects, 0),
         is_emptied=ready_after == 0,
         emptied_tags=await _emptied_tags(call, namespace, service, leaving) if ready_after else [],
+        last_resorts=await _last_resorts(call, namespace, service, leaving),
     )
+
+
+async def _last_resorts(call: Call, namespace: str, service: str, leaving: list[Instance]) -> list[str]:
+    """Return the instances without a share or a weight that get traffic once others have left."""
+    store = call.store
+    if not store.may_have_idle(namespace, service):
+        return []
+    policy = store.policy(namespace, service)
+    records = in_slices(map(store.instances(namespace, service).get, store.instance_ids(namespace, service)))
+    specs = [record.spec async for record in records if record.spec.status == "ready"]
+    ready = {spec.id: selection.profile(spec, policy) async for spec in in_slices(specs)}
+    leaving_ids = {spec.id for spec in leaving}
+    staying = {id: profile for id, profile in ready.items() if id not in leaving_ids}
+    before = selection.idle(set(ready.values()))
+    after = selection.idle(set(staying.values()))
+    promoted = {profile for profile, rule in before.items() if rule != "priority" and profile not in after}
+    return [id for id, profile in staying.items() if profile in promoted]
 
 
 async def _emptied_tags(call: Call, namespace: str, service: str, leaving: list[Instance]) -> list[str]:

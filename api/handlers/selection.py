@@ -84,7 +84,8 @@ async def get(call: Call) -> web.StreamResponse:
     candidates = source.candidates
     ignores_marks = suspects.are_ignored(call)
     min_healthy_ppm = suspects.min_healthy_ppm(call, service.namespace, service.name)
-    decision = await _decide(candidates.counts, service.policy, position, min_healthy_ppm)
+    by_tag = bool(call.query.get("tag"))
+    decision = await _decide(candidates.counts, service.policy, position, min_healthy_ppm, by_tag)
     steps = [*source.steps, *decision.steps]
     if ignores_marks:
         steps = [_STALE_STEP if step.rule == "suspect" else step for step in steps]
@@ -99,10 +100,9 @@ async def get(call: Call) -> web.StreamResponse:
     if ids := _ids(call):
         policy = service.policy
         if weight is not None:
-            policy = replace(policy or Policy(), use_weight=True)
             candidates = _with_weight(candidates, ids, weight, policy, position)
-            decision = await _decide(candidates.counts, policy, position, min_healthy_ppm)
-        body.outcomes = _outcome_views(ids, candidates, decision, policy, position)
+            decision = await _decide(candidates.counts, policy, position, min_healthy_ppm, by_tag)
+        body.outcomes = _outcome_views(ids, candidates, decision, policy, position, is_preview=weight is not None)
     return call.read_response(body, index, revision)
 
 
@@ -255,12 +255,12 @@ def _has_port(record: InstanceRecord, selector: str) -> bool:
 
 
 async def _decide(
-    counts: Mapping[Profile, int], policy: Policy | None, position: Position, min_healthy_ppm: int
+    counts: Mapping[Profile, int], policy: Policy | None, position: Position, min_healthy_ppm: int, by_tag: bool
 ) -> Decision:
     """Apply the policy. Every priority is a profile of its own, so there can be too many for the event loop."""
     if len(counts) <= _INLINE_PROFILES_MAX:
-        return selection.decide(counts, policy, position, min_healthy_ppm)
-    return await asyncio.to_thread(selection.decide, counts, policy, position, min_healthy_ppm)
+        return selection.decide(counts, policy, position, min_healthy_ppm, by_tag=by_tag)
+    return await asyncio.to_thread(selection.decide, counts, policy, position, min_healthy_ppm, by_tag=by_tag)
 
 
 async def _group_view(
@@ -283,7 +283,9 @@ async def _group_view(
     )
 
 
-def _with_weight(candidates: Candidates, ids: list[str], weight: int, policy: Policy, position: Position) -> Candidates:
+def _with_weight(
+    candidates: Candidates, ids: list[str], weight: int, policy: Policy | None, position: Position
+) -> Candidates:
     """Return the candidates as if those with these IDs had another weight, which can change their profiles."""
     candidates = candidates.copy(candidates.revision)
     for id in ids:
@@ -296,10 +298,20 @@ def _with_weight(candidates: Candidates, ids: list[str], weight: int, policy: Po
 
 
 def _outcome_views(
-    ids: list[str], candidates: Candidates, decision: Decision, policy: Policy | None, position: Position
+    ids: list[str],
+    candidates: Candidates,
+    decision: Decision,
+    policy: Policy | None,
+    position: Position,
+    *,
+    is_preview: bool,
 ) -> list[SelectionOutcome]:
-    """Return the outcome of each candidate that has one of these IDs."""
+    """Return the outcome of each candidate that has one of these IDs. A preview is for a client that uses weights."""
     specs = [candidates.records[place].spec for id in ids if (place := _place(candidates, id)) is not None]
+    in_addresses = outcomes(specs, decision, candidates.weights, policy, position)
+    results = in_addresses
+    if is_preview:
+        results = outcomes(specs, decision, candidates.weights, replace(policy or Policy(), use_weight=True), position)
     return [
         SelectionOutcome(
             id=spec.id,
@@ -307,8 +319,9 @@ def _outcome_views(
             percent=result.percent,
             rule=result.rule,
             detail=result.detail,
+            address_percent=plain.percent if is_preview else UNSET,
         )
-        for spec, result in zip(specs, outcomes(specs, decision, candidates.weights, policy, position), strict=True)
+        for spec, result, plain in zip(specs, results, in_addresses, strict=True)
     ]
 
 

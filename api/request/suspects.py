@@ -1,12 +1,10 @@
-"""Apply the selection rule for suspect instances in interfaces that ignore the rest of a policy. No I/O."""
+"""Tell whether the selection rule for suspect instances matters to a request. No I/O."""
 
 from discovery.api.request import local_reads
 from discovery.api.request.context import Call
 from discovery.base import limits
-from discovery.base.model import Instance
 from discovery.base.traffic import marks, selection
 from discovery.base.traffic.reach import Viewpoint
-from discovery.base.traffic.selection import Position, Profile
 from discovery.cluster.store import Store
 
 
@@ -37,8 +35,3 @@ def are_ignored(call: Call) -> bool:
 def min_healthy_ppm(call: Call, namespace: str, service: str) -> int:
     """Return the share of a service's group that marks must leave in the response to a request."""
     return selection.KEEP_ALL_PPM if are_ignored(call) else call.store.min_healthy_ppm(namespace, service)
-
-
-def profile(spec: Instance) -> Profile:
-    """Return the profile that an instance has without a policy."""
-    return selection.profile(spec, None, Position())

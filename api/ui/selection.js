@@ -10,7 +10,7 @@ import { count, printable, setText } from "./text.js";
 const REUSE_MS = 15_000; // an agent may restart with another locality, which the watch does not report
 const RETRY_MS = 3000;
 const LIST = new Intl.ListFormat("en-GB");
-const EXCLUSIONS = { split: "no share", priority: "standby", locality: "farther tier" };
+const EXCLUSIONS = { split: "no share", priority: "standby", weight: "weight 0", locality: "farther tier" };
 
 export const percent = (value) => (value > 0 && value < 0.01 ? "<0.01%" : `${Number(value.toFixed(2))}%`);
 

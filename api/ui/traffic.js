@@ -114,15 +114,14 @@ function parseWeight(text) {
   return Number(text);
 }
 
-/** With `?weight=`, the server previews the share for clients that use weights. Address answers do so only under use_weight. */
+/** With `?weight=`, the server previews the share for clients that use weights, and that of address answers. */
 async function previewWeight(base, text) {
   const weights = [base.weight, parseWeight(text)];
   const select = (query) => selectionOf(base.namespace, base.service, { id: base.id, ...query });
   const shareOf = ({ site, outcomes }) => (site ? 0 : outcomes[0]?.percent ?? 0);
-  const [current, ...weighted] = await Promise.all([select({}), ...weights.map((weight) => select({ weight }))]);
-  const shares = weighted.map(shareOf);
-  const usesWeight = current.steps.some((step) => step.rule === "weight");
-  const plainShares = usesWeight ? shares : [shareOf(current), shareOf(current)];
+  const previews = await Promise.all(weights.map((weight) => select({ weight })));
+  const shares = previews.map(shareOf);
+  const plainShares = previews.map(({ site, outcomes }) => (site ? 0 : outcomes[0]?.address_percent ?? 0));
   return {
     head: ["Instance", "Now", "Afterward"],
     rows: [
@@ -141,7 +140,7 @@ export function editWeight(instance) {
     title: `Weight of ${printable(instance.id)}`,
     field: "Weight",
     rows: 1,
-    help: "SRV records, the Python client and Envoy follow weights. A and AAAA answers do so only if the service has use_weight.",
+    help: "SRV records, the Python client and Envoy follow weights. A and AAAA answers do so only if the service has use_weight. With weight 0, it gets no traffic while another instance can take it.",
     textOf: (base) => String(base.weight),
     preview: previewWeight,
   });

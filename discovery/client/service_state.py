@@ -328,7 +328,9 @@ class ServiceState:
             steps = (selection.failover_step(site, stale=stale),)
 
         min_healthy_ppm = self.settings.min_healthy_ppm or 0
-        decision, members = selection.select(candidates, self._policy, self._position, min_healthy_ppm)
+        decision, members = selection.select(
+            candidates, self._policy, self._position, min_healthy_ppm, by_tag=bool(tags)
+        )
         total = sum(group.weight for group in decision.groups)
         groups: list[SelectionGroup] = []
         shares: list[Share] = []

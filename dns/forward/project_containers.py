@@ -58,6 +58,8 @@ class ProjectContainers(NamedTuple):
             containers = each.containers()
             settings = None if each.roster is None else each.roster.settings
             published = [spec for spec in containers if is_published(spec, settings)]
+            if each.some is None and settings is not None:  # the name of a container reaches it under any policy
+                published = selection.without_idle(published, settings.policy)
             best = min((spec.priority for spec in published), default=0)
             ready += [spec for spec in published if spec.priority == best]
             if each.some is None:

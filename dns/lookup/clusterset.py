@@ -31,7 +31,7 @@ from discovery.dns.zone.origin import Origin
 from discovery.dns.zone.priority import PriorityRoundRobin
 from discovery.dns.zone.rotation import stride
 from discovery.dns.zone.service import ServiceRoster
-from discovery.dns.zone.tag_index import Criteria
+from discovery.dns.zone.tag_index import Criteria, InstanceGroup
 
 SPEC_VERSION: Final = b"1.0.0"
 _HAS_RECORD: Final[Mapping[int, InstanceFilter]] = {
@@ -68,20 +68,6 @@ def _has_port(protocol: bytes, port: bytes | None) -> InstanceFilter:
     return lambda spec: any(each.protocol == kind and each.name and label in (None, each.name) for each in spec.ports)
 
 
-def _addresses(roster: ServiceRoster, rtype: int) -> Addresses:
-    """Return the addresses of one site, without those of hidden suspects."""
-    group = roster.matching(Criteria(), rtype) if roster.suspects else None
-    return roster.addresses if group is None else group.addresses
-
-
-def _targets(
-    roster: ServiceRoster, having: PriorityRoundRobin[PublishedInstance], key: tuple[bytes, bytes] | None
-) -> PriorityRoundRobin[PublishedInstance]:
-    """Return the instances of one site that have a port, without the hidden suspects."""
-    group = roster.matching(Criteria(port=key or ()), codes.SRV) if roster.suspects else None
-    return having if group is None else group.instances
-
-
 class _Service:
     """One service at all sites, for one query."""
 
@@ -109,10 +95,10 @@ class _Service:
         ):
             return self._srv(rosters, sets, None)
         settings, ttl = self._origin.settings, self._ttl_cap(rosters)
-        addresses = [_addresses(roster, rtype) for roster in rosters.values()]
+        addresses = [self._addresses(site, roster, rtype) for site, roster in rosters.items()]
         if all(records.is_alias() for records in addresses):
-            roster = list(rosters.values())[self._next_turn(rtype) % len(rosters)]
-            return address_records(settings, _addresses(roster, rtype), rtype, ttl, roster)
+            turn = self._next_turn(rtype) % len(rosters)
+            return address_records(settings, addresses[turn], rtype, ttl, list(rosters.values())[turn])
         families = [records.of_type(rtype) for records in addresses] if rtype in ADDRESS_TYPES else []
         rotations = [rotation for rotation in families if rotation]
         if not rotations:
@@ -131,6 +117,27 @@ class _Service:
             return NXDOMAIN
         return self._srv(rosters, sets, key) if rtype == codes.SRV else LookupResult(roster=self._dependency(rosters))
 
+    def _serving(self, site: str, roster: ServiceRoster, criteria: Criteria, rtype: int) -> InstanceGroup | None:
+        """Return the instances of one site that get traffic, or ``None`` if all do. Each site has its own policy."""
+        policy = roster.policy if site == self._origin.site else None
+        return roster.matching(criteria, rtype, policy) if roster.leaves_out(policy) else None
+
+    def _addresses(self, site: str, roster: ServiceRoster, rtype: int) -> Addresses:
+        """Return the addresses of the instances of one site that get traffic."""
+        group = self._serving(site, roster, Criteria(), rtype)
+        return roster.addresses if group is None else group.addresses
+
+    def _targets(
+        self,
+        site: str,
+        roster: ServiceRoster,
+        having: PriorityRoundRobin[PublishedInstance],
+        key: tuple[bytes, bytes] | None,
+    ) -> PriorityRoundRobin[PublishedInstance]:
+        """Return the instances of one site that have a port and get traffic."""
+        group = self._serving(site, roster, Criteria(port=key or ()), codes.SRV)
+        return having if group is None else group.instances
+
     def _srv(
         self,
         rosters: Mapping[str, ServiceRoster],
@@ -138,7 +145,7 @@ class _Service:
         key: tuple[bytes, bytes] | None,
     ) -> LookupResult:
         """Return the SRV records of the instances in ``sets``, for the port ``key`` or for all ports."""
-        sets = {site: _targets(rosters[site], having, key) for site, having in sets.items()}
+        sets = {site: self._targets(site, rosters[site], having, key) for site, having in sets.items()}
         sites, ttl_cap, count_max = list(sets), self._ttl_cap(rosters), self._origin.settings.max_answers
         below = (self._key[1], self._key[0], b"svc", *self._origin.labels)
         domains = [name.to_wire((site.encode(), *below)) for site in sites]

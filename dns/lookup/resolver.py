@@ -22,6 +22,7 @@ from discovery.base.model import (
     Instance,
     InstanceRecord,
     Mirror,
+    Policy,
     Service,
     host_name,
 )
@@ -33,6 +34,7 @@ from discovery.base.traffic import marks
 from discovery.base.traffic.hosts import AddressState, Balancer, Hosts
 from discovery.base.traffic.networks import Networks
 from discovery.base.traffic.reach import CLUSTER_ADDRESS
+from discovery.base.traffic.selection import sets_aside
 from discovery.cluster.feed import catalog_keys
 from discovery.dns.lookup import free_names
 from discovery.dns.lookup.answer import depends_on_copy, resolve
@@ -148,14 +150,14 @@ def _has_site_sync_or_failover(source: Store) -> bool:
     )
 
 
-def _sample(specs: list[Instance], is_wanted: InstanceFilter, count_max: int) -> list[Instance]:
+def _sample(specs: list[Instance], policy: Policy | None, is_wanted: InstanceFilter, count_max: int) -> list[Instance]:
     """Return up to ``count_max`` wanted instances with the best priorities, and those others that affect their records.
 
     Those are one more instance for each shared hostname, which decides the SRV target. If none is wanted, one that has
     an IP address keeps the name from being NXDOMAIN or a CNAME.
     """
-    if any(spec.marks for spec in specs):  # all of them count for whether a suspect is hidden
-        return specs
+    if sets_aside(policy) or any(spec.marks or not spec.weight for spec in specs):
+        return specs  # all of them count for whether one is left out
     specs = sorted(specs, key=attrgetter("priority"))
     chosen = {spec.id: spec for spec in islice(filter(is_wanted, specs), count_max)}
     if not chosen:
@@ -297,13 +299,15 @@ class StoreCatalog:
                 specs = list(filter(None, map(self._audience.sees, specs)))
             if specs:
                 rosters[site] = roster
-                for spec in _sample(specs, is_wanted, self.origin.settings.max_answers):
+                policy = roster.policy if site == self.origin.site else None
+                for spec in _sample(specs, policy, is_wanted, self.origin.settings.max_answers):
                     roster.put(spec)
         return rosters
 
     def _configured_roster(self, namespace: str, service: str) -> ServiceRoster:
         roster = self.origin.new_roster(namespace, service, self._network or self._subnet(namespace, service))
         roster.position = self._audience.position
+        roster.lists_all = not self._has_policies
         settings = self._source.service(namespace, service)
         if settings is not None:
             roster.configure(settings.spec if self._has_policies else replace(settings.spec, policy=None))

@@ -29,7 +29,7 @@ from discovery.dns.zone import build
 from discovery.dns.zone.instance import PublishedInstance
 from discovery.dns.zone.plan import MERGED_MAX, AnswerPlan, Group, Part
 from discovery.dns.zone.rotation import RoundRobin
-from discovery.dns.zone.tag_index import CRITERIA_MAX, TagFilter, TagSets
+from discovery.dns.zone.tag_index import CRITERIA_MAX, PASSING_TAG, TagFilter, TagSets
 
 Ports = tuple[bytes, bytes] | Literal["any", "named"] | None
 """The ports that a candidate needs: a protocol and port name, any port, any named port, or none."""
@@ -222,12 +222,16 @@ class _Untested(msgspec.Struct):
 class Pool:
     """The instances that match the tags of a query, and the plans of their answers.
 
+    Args:
+        by_tag: see :func:`selection.idle`.
+
     Attributes:
         bytes: its estimated memory.
         suspect_cells: the number of its cells of suspects. Hiding them needs exact counts, so no cell may be skipped.
     """
 
     __slots__ = (
+        "_by_tag",
         "_cells",
         "_context",
         "_filter",
@@ -241,7 +245,8 @@ class Pool:
         "suspect_cells",
     )
 
-    def __init__(self, context: _Context, key_bytes: int = 0) -> None:
+    def __init__(self, context: _Context, key_bytes: int = 0, *, by_tag: bool = False) -> None:
+        self._by_tag = by_tag
         self._context = context
         self._cells: dict[_CellKey, _Cell] = {}
         self._ladders: _Ladders | None = None  # once it has had many cells
@@ -397,7 +402,7 @@ class Pool:
         counts = self._counts(candidates)
         keys = self._context.keys
         decide = _cached_groups if len(counts) <= _CACHED_PROFILES_MAX else _groups
-        groups = decide(frozenset(counts.items()), keys.policy, keys.position, min_healthy_ppm)
+        groups = decide(frozenset(counts.items()), keys.policy, keys.position, min_healthy_ppm, self._by_tag)
         return [(group, [key for key in candidates if key.profile in group.profiles]) for group in groups]
 
     def _counts(self, keys: Iterable[_CellKey]) -> dict[Profile, int]:
@@ -475,9 +480,13 @@ class Pool:
 
 
 def _groups(
-    counts: frozenset[tuple[Profile, int]], policy: Policy | None, position: Position, min_healthy_ppm: int
+    counts: frozenset[tuple[Profile, int]],
+    policy: Policy | None,
+    position: Position,
+    min_healthy_ppm: int,
+    by_tag: bool,
 ) -> tuple[selection.Group, ...]:
-    return selection.decide(dict(counts), policy, position, min_healthy_ppm).groups
+    return selection.decide(dict(counts), policy, position, min_healthy_ppm, by_tag=by_tag).groups
 
 
 _cached_groups: Final = lru_cache(256)(_groups)  # most changes leave the counts as they were, or restore earlier ones
@@ -578,7 +587,8 @@ class Selector:
         pool = self._tagged.pop(readings, None)
         is_new = pool is None
         if pool is None:
-            pool = self._new_pool(tag_sets.of_readings(readings), sum(map(len, readings)) * _TAG_BYTES)
+            key_bytes = sum(map(len, readings)) * _TAG_BYTES
+            pool = self._new_pool(tag_sets.of_readings(readings), key_bytes, by_tag=tags != (PASSING_TAG,))
         size = pool.bytes
         pool.grow()
         if is_new or pool.bytes > size:
@@ -588,16 +598,16 @@ class Selector:
             self._stepped_build.require()
         return pool or None
 
-    def _new_pool(self, tags: TagFilter, key_bytes: int) -> Pool:
+    def _new_pool(self, tags: TagFilter, key_bytes: int, *, by_tag: bool) -> Pool:
         if tags.candidates() <= CANDIDATES_PER_LOOKUP:
-            pool = Pool(self._context, key_bytes)
+            pool = Pool(self._context, key_bytes, by_tag=by_tag)
             pool.extend(tags.all_matches())
         elif (everyone := self._everyone()).can_be_sampled():
-            pool = Pool(self._context, key_bytes)
+            pool = Pool(self._context, key_bytes, by_tag=by_tag)
             pool.grow_from(everyone, tags)
         else:
             self._stepped_build.require()  # one at a time
-            pool = self._stepped = Pool(self._context, key_bytes)
+            pool = self._stepped = Pool(self._context, key_bytes, by_tag=by_tag)
             self._stepped_build = build.start(tags.all_candidates(), lambda some: pool.extend(tags.matches(some)))
         return pool
 

@@ -17,7 +17,7 @@ from discovery.base.model import Instance, Policy, Port, Service, host_name, is_
 from discovery.base.reserved_keys.service_addresses import AddressRecord
 from discovery.base.traffic import health
 from discovery.base.traffic.networks import routed_addresses, visible_addresses
-from discovery.base.traffic.selection import Position
+from discovery.base.traffic.selection import Position, sets_aside
 from discovery.dns.protocol import codes
 from discovery.dns.zone import build, packing
 from discovery.dns.zone.audience import Audience
@@ -108,6 +108,7 @@ class ServiceRoster:
         "_turns",
         "_types",
         "address_record",
+        "lists_all",
         "name",
         "namespace",
         "network_rosters",
@@ -116,6 +117,7 @@ class ServiceRoster:
         "settings",
         "suspects",
         "virtual",
+        "weightless",
         "wire",
     )
 
@@ -134,6 +136,8 @@ class ServiceRoster:
         self._audiences: dict[Audience, _AudienceRoster | None] | None = None  # None for one that needs no roster
         self.position: Position | None = None  # of the roster's clients, if it is not that of this agent
         self.suspects = 0  # among the published instances
+        self.weightless = 0  # of them, with weight 0
+        self.lists_all = False  # its names also have the instances with weight 0
         self._min_healthy_ppm = 0
         self._types = _NO_TYPES  # of published instances
         self._had_alias = False
@@ -203,12 +207,36 @@ class ServiceRoster:
         return index.tags
 
     def selects(self) -> bool:
-        """Return whether its answers need the :meth:`selector`: it has a policy or a suspect instance."""
-        return self.suspects > 0 or (self.settings is not None and self.settings.policy is not None)
+        """Return whether its answers need the :meth:`selector`: it has a policy, suspects or idle instances."""
+        if self.suspects or (self.settings is not None and self.settings.policy is not None):
+            return True
+        return self.weightless > 0 and self.has_mixed_weights()
 
-    def matching(self, criteria: Criteria, rtype: int) -> InstanceGroup | None:
-        """Return the instances that answer a query to which no policy applies, or ``None`` if there are none."""
+    @property
+    def policy(self) -> Policy | None:
+        """Its selection policy."""
+        return None if self.settings is None else self.settings.policy
+
+    def has_mixed_weights(self) -> bool:
+        """Return whether some of its published instances have weight 0, and others can take their traffic."""
+        return 0 < self.weightless < self._form.count and not self.lists_all
+
+    def leaves_out(self, policy: Policy | None) -> bool:
+        """Return whether :meth:`matching` may omit instances that meet the criteria."""
+        return self.suspects > 0 or self.has_mixed_weights() or sets_aside(policy)
+
+    def matching(self, criteria: Criteria, rtype: int, policy: Policy | None) -> InstanceGroup | None:
+        """Return the instances that answer a query as one flat list, or ``None`` if there are none.
+
+        Args:
+            policy: decides only which instances are idle.
+        """
         group = self.index().matching(criteria)
+        if group is None or not self.leaves_out(policy):
+            return group
+        if idle := group.idle_profiles(policy, by_tag=criteria.by_tag):
+            criteria = criteria._replace(policy=policy, idle=idle)
+            group = self.index().matching(criteria)
         if group is None or not self.suspects:
             return group
         hidden = group.hidden_traits(rtype, self._min_healthy_ppm)
@@ -236,7 +264,7 @@ class ServiceRoster:
         """Return the index for tag queries and the selection policy. It is built on first use."""
         index = self._form.index or self._form.build_index()
         if index.selector is None:
-            index.selector = self._new_selector(origin, self.settings.policy if self.settings is not None else None)
+            index.selector = self._new_selector(origin, self.policy)
         if self.suspects:
             index.selector.set_min_healthy(self._min_healthy_ppm)
         return index.selector
@@ -589,11 +617,13 @@ class ServiceRoster:
     def _summarize(self, published: Sequence[Instance]) -> None:
         """Compute what the roster knows about its published instances without an index."""
         self._types, self._had_alias = _NO_TYPES, False
-        self.suspects = 0
+        self.suspects = self.weightless = 0
         ports = None
         for spec in published:
             if spec.marks:
                 self.suspects += 1
+            if not spec.weight:
+                self.weightless += 1
             if spec.ports != ports:
                 ports = spec.ports
                 self._add_types(_port_types(ports))
@@ -605,11 +635,15 @@ class ServiceRoster:
 
         The first instance creates the service's name and the last one removes it, so those changes affect all parts.
         So does any change in a service that has had an alias, because it can turn the name into a CNAME, and in
-        one with suspects, because it can decide whether they are hidden.
+        one with suspects or a weight of 0, because it can decide whether those instances are left out.
         """
         if old is None and new is None:
             return
-        had_suspects = self.suspects > 0
+        could_leave_out = self.suspects or self.weightless
+        if new is not None and not new.weight:
+            self.weightless += 1
+        if old is not None and not old.weight:
+            self.weightless -= 1
         if new is not None and new.marks:
             self.suspects += 1
         if old is not None and old.marks:
@@ -627,7 +661,7 @@ class ServiceRoster:
             return
         is_first = old is None and self._form.count == 1
         changes_existence = is_first or not self._form.count
-        if changes_existence or self._had_alias or had_suspects or self.suspects:
+        if changes_existence or self._had_alias or could_leave_out or self.suspects or self.weightless:
             self.on_change(self, None)
         else:
             self.on_change(self, dependencies(old, new))

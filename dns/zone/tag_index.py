@@ -15,9 +15,9 @@ from itertools import chain
 from typing import Final, NamedTuple
 
 from discovery.base.mappings import add_counts
-from discovery.base.model import OWN_SERVICE
+from discovery.base.model import OWN_SERVICE, Policy
 from discovery.base.traffic import selection
-from discovery.base.traffic.selection import Position, Profile
+from discovery.base.traffic.selection import Profile
 from discovery.dns.protocol import codes
 from discovery.dns.protocol.name import DOTTED_TAG_LABELS_MAX, NAME_BYTES_MAX, Labels, TagReadings, tag_readings
 from discovery.dns.zone import build
@@ -44,6 +44,7 @@ class Criteria(NamedTuple):
 
     If ``nodes`` is set, an instance needs one of those traits, or all of ``node_meta``, which only a mirrored one has.
     If ``port`` is set, it needs a port with that protocol and name, or any port for an empty tuple.
+    Its profile under ``policy`` must not be one of ``idle``.
     """
 
     required: frozenset[Trait] = frozenset()
@@ -51,6 +52,13 @@ class Criteria(NamedTuple):
     nodes: frozenset[Trait] | None = None
     node_meta: frozenset[Trait] = frozenset()
     port: tuple[bytes, ...] | None = None
+    policy: Policy | None = None
+    idle: frozenset[Profile] = frozenset()
+
+    @property
+    def by_tag(self) -> bool:
+        """Whether it asks for a tag."""
+        return any(kind == "tag" for kind, _ in self.required)
 
     def at_other_site(self) -> Criteria:
         """Return the conditions for the instances of another site, whose nodes are not the local ones."""
@@ -62,6 +70,8 @@ class Criteria(NamedTuple):
             protocol, port_name = self.port or (None, None)
             if not any(instance.port_numbers(protocol, port_name)):
                 return False
+        if self.idle and selection.profile(instance.spec, self.policy) in self.idle:
+            return False
         traits = _traits(instance)
         is_mirrored_match = bool(self.node_meta) and self.node_meta <= traits
         is_on_node = self.nodes is None or not self.nodes.isdisjoint(traits) or is_mirrored_match
@@ -71,13 +81,14 @@ class Criteria(NamedTuple):
 class InstanceGroup:
     """A set of instances and their addresses."""
 
-    __slots__ = ("_hidden", "_nodes", "_profiles", "addresses", "instances")
+    __slots__ = ("_hidden", "_nodes", "_policy", "_profiles", "addresses", "instances")
 
     def __init__(self) -> None:
         self.addresses = Addresses()
         self.instances: PriorityRoundRobin[PublishedInstance] = PriorityRoundRobin()
         self._nodes: frozenset[Trait] | None = None
-        self._profiles: Counter[tuple[Profile, int]] | None = None  # counted once the service has had a suspect
+        self._profiles: Counter[tuple[Profile, int]] | None = None  # counted once the service has needed a selection
+        self._policy: Policy | None = None  # that of the profiles
         self._hidden: dict[tuple[int, int], frozenset[Trait]] | None = None  # the results of `hidden_traits`
 
     def extend(self, instances: Iterable[PublishedInstance]) -> None:
@@ -102,19 +113,28 @@ class InstanceGroup:
     def _count(self, instance: PublishedInstance, change: int) -> None:
         self._nodes = self._hidden = None
         if self._profiles is not None:
-            add_counts(self._profiles, _profiles_by_type(instance), change)
+            add_counts(self._profiles, _profiles_by_type(self._policy, instance), change)
+
+    def _counts(self, policy: Policy | None, rtype: int) -> dict[Profile, int]:
+        """Count the instances that have a type of address record, or all for ANY, by their profile."""
+        if self._profiles is None or policy != self._policy:
+            self._profiles = Counter(chain.from_iterable(map(partial(_profiles_by_type, policy), self.instances)))
+            self._policy = policy
+        return {profile: count for (profile, kind), count in self._profiles.items() if kind == rtype}
+
+    def idle_profiles(self, policy: Policy | None, *, by_tag: bool) -> frozenset[Profile]:
+        """Return the profiles of the instances that get no traffic."""
+        return frozenset(selection.idle(self._counts(policy, codes.ANY), by_tag=by_tag))
 
     def hidden_traits(self, rtype: int, min_healthy_ppm: int) -> frozenset[Trait]:
         """Return the traits of the suspects that an answer leaves out. The result is cached until a change."""
-        if self._profiles is None:
-            self._profiles = Counter(chain.from_iterable(map(_profiles_by_type, self.instances)))
         if self._hidden is None:
             self._hidden = {}
         if rtype not in (codes.A, codes.AAAA):
             rtype = codes.ANY
         if (rtype, min_healthy_ppm) not in self._hidden:
-            everyone = {profile: count for (profile, kind), count in self._profiles.items() if kind == codes.ANY}
-            having = {profile: count for (profile, kind), count in self._profiles.items() if kind == rtype}
+            everyone = self._counts(self._policy, codes.ANY)  # any policy gives the same result
+            having = self._counts(self._policy, rtype)
             needed = having.keys() - selection.hidden(having, min_healthy_ppm=0)  # too few others have the type
             hidden = frozenset(map(_suspect_trait, selection.hidden(everyone, min_healthy_ppm)))
             kept = [_suspect_trait(profile) for profile in needed if profile.is_suspect]
@@ -135,13 +155,9 @@ class InstanceGroup:
         return self._nodes
 
 
-def _profile(instance: PublishedInstance) -> Profile:
-    return selection.profile(instance.spec, None, Position())
-
-
-def _profiles_by_type(instance: PublishedInstance) -> list[tuple[Profile, int]]:
+def _profiles_by_type(policy: Policy | None, instance: PublishedInstance) -> list[tuple[Profile, int]]:
     """Return the profile of an instance with ANY, and with each type of address record that it has."""
-    profile = _profile(instance)
+    profile = selection.profile(instance.spec, policy)
     rtypes = {codes.A if len(data) == _A_BYTES else codes.AAAA for data in instance.addresses}
     return [(profile, rtype) for rtype in (codes.ANY, *rtypes)]
 
@@ -232,7 +248,7 @@ class TagIndex:
         self._criteria_build = build.start(candidates, lambda some: group.extend(filter(criteria.match, some)))
         self._newest = group
         traits = criteria.required | criteria.excluded | criteria.node_meta
-        self._charge(group.size() + _GROUP_BYTES + sum(map(_size, traits)))
+        self._charge(group.size() + _GROUP_BYTES + sum(map(_size, traits)) + len(criteria.idle) * _TRAIT_BYTES)
         self._criteria_build.require()
         return group
 
@@ -436,5 +452,5 @@ def _traits(instance: PublishedInstance) -> set[Trait]:
     if _is_passing(instance):
         traits.add(PASSING)
     if spec.marks:
-        traits.add(_suspect_trait(_profile(instance)))
+        traits.add(_suspect_trait(selection.profile(spec, None)))
     return traits

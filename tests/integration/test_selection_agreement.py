@@ -148,7 +148,8 @@ class Web:
         )
 
     def select(self, position: Position, tag: str = "", port: bool = False) -> Groups:
-        decision, members = selection.select(self.candidates(self.site(tag, port), tag, port), self.policy, position)
+        candidates = self.candidates(self.site(tag, port), tag, port)
+        decision, members = selection.select(candidates, self.policy, position, by_tag=bool(tag))
         total = sum(group.weight for group in decision.groups)
         return [(group.weight / total, list(specs)) for group, specs in zip(decision.groups, members, strict=True)]
 
@@ -164,12 +165,12 @@ def by_addresses(groups: Groups) -> Shares:
     return merge([(share, [spec.addresses[0] for spec in specs]) for share, specs in groups])
 
 
-def proxy_shares(groups: Groups, use_weight: bool) -> dict[str, float]:
+def proxy_shares(groups: Groups) -> dict[str, float]:
     """Divide each group's share by priority and weight, as a client of SRV records does."""
     shares: Counter[str] = Counter()
     for share, specs in groups:
         best = [spec for spec in specs if spec.priority == min(other.priority for other in specs)]
-        weights = selection.effective_weights([spec.weight if use_weight else spec.weight or 1 for spec in best])
+        weights = selection.effective_weights([spec.weight for spec in best])
         shares.update({spec.addresses[0]: share * w / sum(weights) for spec, w in zip(best, weights, strict=True)})
     return dict(shares)
 
@@ -236,7 +237,7 @@ class Agent:
         eventually(agrees, WAIT_S, f"the client to select {expected}")
 
     def check_xds(self, groups: Groups, policy: Policy) -> None:
-        first, selected = proxy_shares(groups, policy.use_weight), set().union(*by_addresses(groups))
+        first, selected = proxy_shares(groups), set().union(*by_addresses(groups))
         expected = [pytest.approx(first, abs=ERROR_MAX)] if first else []
         response = self.node.request("POST", "/v3/discovery:endpoints", {"resource_names": ["web.default"]})
         levels = assignments.envoy_shares(assignments.from_json(response.json()["resources"][0]), policy != Policy())

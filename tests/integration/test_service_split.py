@@ -34,7 +34,7 @@ def test_first_record_and_pick_follow_the_split(node: Node) -> None:
     with Client(node.url) as client, client.watch("web") as cache:
         result = cli(node, "split web v1=90 v2=10")
         assert result.stdout.split("\n")[1:] == ["v1   90%    2      90%", "v2   10%    3      10%", ""]
-        assert not result.stderr
+        assert result.stderr.startswith("hint: clients of Consul's API")
         eventually(lambda: len(cache.select().groups) == 2)
         assert client.select("web") == cache.select()
         samplers = {QUERIES: lambda: node.query("web.default").answers[0], PICKS: lambda: cache.pick().address}

@@ -40,6 +40,7 @@ class ServiceEffect(msgspec.Struct):
         suspect_after: the suspect instances that it would not cover.
         is_emptied: no ready instance would remain.
         emptied_tags: the tags with a share in the split that would lose their last ready instance, unless all would.
+        last_resorts: the IDs of the instances that would get traffic despite a share or a weight of 0.
     """
 
     namespace: str
@@ -50,6 +51,7 @@ class ServiceEffect(msgspec.Struct):
     suspect_after: int
     is_emptied: bool
     emptied_tags: list[str]
+    last_resorts: list[str] = []
 
 
 class HoldEffect(msgspec.Struct):

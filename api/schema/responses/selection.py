@@ -42,13 +42,17 @@ class SelectionStep(msgspec.Struct, gc=False):
 
 
 class SelectionOutcome(msgspec.Struct, gc=False):
-    """The groups and the share of one candidate, or the ``rule`` that left it out and the reason as a phrase."""
+    """The groups and the share of one candidate, or the ``rule`` that left it out and the reason as a phrase.
+
+    With ``?weight=``, ``percent`` is for clients that use weights, and ``address_percent`` for A and AAAA answers.
+    """
 
     id: str
     tags: list[str]
     percent: float
     rule: _Rule | None
     detail: str
+    address_percent: float | UnsetType = UNSET
 
 
 class Selection(msgspec.Struct, gc=False):

@@ -11,6 +11,8 @@ from discovery.base.reserved_keys.catalog_records import LIVENESS_OUTPUT, MAINTE
 UNKNOWN: Final = Mirror("")
 """The origin of an instance that a client wrote into a mirror namespace by hand."""
 SERVICE_MAINTENANCE: Final = "_service_maintenance:"
+NO_TRAFFIC: Final = "No Traffic"
+"""The name of the check by which the health lists show an idle instance. It says nothing about its health."""
 NODE_MAINTENANCE: Final = "_node_maintenance"
 
 

@@ -153,7 +153,7 @@ def shares_by_port(
     reachable = {id: each for id, each in endpoints.items() if isinstance(each, Endpoint)}
     if len(reachable) < len(candidates) and policy is not None and policy.use_priority:
         # A primary that the address cannot reach is still ready, so it must not promote a standby.
-        priority = selection.select(candidates, policy, position, min_healthy_ppm).members[0][0].priority
+        priority = selection.without_idle(candidates, policy)[0].priority
         candidates = [spec for spec in candidates if spec.priority <= priority]
 
     by_port: dict[str, list[Instance]] = {}
@@ -199,12 +199,11 @@ def _slots(
     fractions: dict[str, Fraction] = {}
     total_share = sum(group.weight for group in groups)
     for group, members in zip(groups, selected.members, strict=True):
-        weights = selection.effective_weights([spec.weight if uses_weight else 1 for spec in members])
-        weight_by_id = {spec.id: weight for spec, weight in zip(members, weights, strict=True) if weight}
-        used = _subset([spec for spec in members if spec.id in weight_by_id], group_size_max, position)
-        total_weight = sum(weight_by_id[spec.id] for spec in used)
-        for spec in used:
-            fraction = Fraction(group.weight * weight_by_id[spec.id], total_share * total_weight)
+        used = _subset(members, group_size_max, position)
+        weights = selection.effective_weights([spec.weight if uses_weight else 1 for spec in used])
+        total_weight = sum(weights)
+        for spec, weight in zip(used, weights, strict=True):
+            fraction = Fraction(group.weight * weight, total_share * total_weight)
             fractions[spec.id] = fractions.get(spec.id, 0) + fraction
     return _whole_numbers(fractions)
 

@@ -1,17 +1,19 @@
 """The selection policy: which ready instances of a service a client gets. No I/O.
 
-DNS, the HTTP API, the client library and xDS all call this module, so they agree. The caller passes the *candidates*:
-the published instances that have the tags and the port that the client requested. The rules then apply in order:
+Every interface that picks instances calls this module, so they agree. The caller passes the *candidates*: the published
+instances that have the tags and the port that the client requested. The rules then apply in order:
 
-1. ``split`` keeps the instances that have a tag with a share above 0.
-2. ``use_priority`` keeps those with the lowest priority value.
-3. ``split`` divides them into one *group* per tag. The other groups take over the share of an empty one.
-4. ``prefer`` narrows each group to the nearest tier that has ``prefer_min`` instances.
-5. Each group hides its *suspect* instances (:mod:`.marks`), also without a policy. A refused connection is certain, and
+1. :func:`idle` sets aside the instances that get no traffic: without a share, on standby, or with weight 0.
+2. ``split`` divides the others into one *group* per tag. The other groups take over the share of an empty one.
+3. ``prefer`` narrows each group to the nearest tier that has ``prefer_min`` instances.
+4. Each group hides its *suspect* instances (:mod:`.marks`), also without a policy. A refused connection is certain, and
    hides an instance while any other remains. Other marks can be wrong, so they hide all of their instances or none:
    none if they are more than half of the rest. ``min_healthy`` limits both. A tier that cannot do without its suspects
-   widens to the next one that can. Suspects still count in the rules before, so they promote no standby and no site,
-   except that a group whose instances all refuse connections gives up its share.
+   widens to the next one that can. Suspects still count in the rules before, so they promote no idle instance and no
+   site, except that a group whose instances all refuse connections gives up its share.
+
+The clients of Consul and Eureka choose from one flat list, so only the first and the last rule apply to them
+(:func:`left_out`).
 
 If the local service has no candidate, ``failover`` names the sites whose mirrored instances take their place
 (:func:`failover_site`). The rules above then apply to the candidates of that one site.
@@ -28,6 +30,7 @@ The client library imports this module, so it uses only the standard library.
 
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence, Set
+from types import MappingProxyType
 from typing import Final, Literal, NamedTuple, Protocol
 
 from discovery.base import limits
@@ -111,6 +114,9 @@ class Position(NamedTuple):
     locality: str = ""
 
 
+NOWHERE: Final = Position()
+
+
 class Profile(NamedTuple):
     """The properties of an instance that matter under one policy and at one position.
 
@@ -118,7 +124,7 @@ class Profile(NamedTuple):
         tags: its tags that have a share above 0, in the order of the split.
         priority: its priority, or 0 if the policy does not use priorities.
         distance: the index of the first preferred tier that contains it, or the number of tiers if none does.
-        has_weight: its weight is above 0, so it can take the traffic of a suspect instance.
+        has_weight: its weight is above 0.
         rank: its priority under any policy. SRV clients and Envoy use only the lowest value in what they get.
         is_refusing: it is suspect because its ports refuse connections on its own host.
         silent_host: its host, if it is suspect because that does not respond.
@@ -144,7 +150,7 @@ class Group(NamedTuple):
         profiles: the profiles of its instances.
         size: the number of its instances.
         fallbacks: the other profiles with its tag, in the order in which they take over. Each set is one step.
-        hidden: the suspect profiles that it leaves out. They are also the last fallback before the standbys.
+        hidden: the suspect profiles that it leaves out. They are also the last fallback before the idle ones.
     """
 
     tag: str
@@ -169,10 +175,12 @@ class Decision(NamedTuple):
     Attributes:
         groups: at least one, unless there is no candidate.
         steps: the effect of each rule of the policy, in the order of evaluation.
+        idle: the result of :func:`idle`.
     """
 
     groups: tuple[Group, ...]
     steps: tuple[Step, ...]
+    idle: Mapping[Profile, RuleName] = MappingProxyType({})
 
 
 class SelectedInstances[C: Candidate](NamedTuple):
@@ -182,7 +190,7 @@ class SelectedInstances[C: Candidate](NamedTuple):
     members: tuple[tuple[C, ...], ...]
 
 
-def profile(instance: Candidate, rules: Rules | None, position: Position) -> Profile:
+def profile(instance: Candidate, rules: Rules | None, position: Position = NOWHERE) -> Profile:
     """Return the profile of an instance."""
     tags: tuple[str, ...] = ()
     priority = tier = 0
@@ -248,18 +256,67 @@ def failover_step(site: str, *, stale: bool) -> Step:
     return Step("failover", f"No local instance is ready, so the client gets those of the site {site}.{note}")
 
 
+def idle(profiles: Collection[Profile], *, by_tag: bool = False) -> dict[Profile, RuleName]:
+    """Return the profiles that get no traffic while the others can take it, each with the rule that says so.
+
+    This is the only place that decides it. An instance that is not idle is not idle among fewer candidates either.
+
+    Args:
+        by_tag: the client has asked for a tag, which is how it reaches instances with weight 0.
+    """
+    found: dict[Profile, RuleName] = {}
+    if any(key.tags for key in profiles):
+        found |= {key: "split" for key in profiles if not key.tags}
+
+    rest = [key for key in profiles if key not in found]
+    best = min((key.priority for key in rest), default=0)
+    found |= {key: "priority" for key in rest if key.priority != best}
+
+    # Weights come last, as in RFC 2782. Many primaries have weight 0 only because nothing competes with them.
+    rest = [key for key in rest if key not in found]
+    if not by_tag and any(key.has_weight for key in rest):
+        found |= {key: "weight" for key in rest if not key.has_weight}
+    return found
+
+
+def sets_aside(rules: Rules | None) -> bool:
+    """Return whether a policy can make instances idle. Otherwise only a weight of 0 can."""
+    return rules is not None and (rules.use_priority or bool(rules.split))
+
+
+def left_out(counts: Mapping[Profile, int], min_healthy_ppm: int, *, by_tag: bool = False) -> dict[Profile, RuleName]:
+    """Return the profiles that a flat list must not offer: the idle ones, and the suspects that others can replace."""
+    found = idle(counts, by_tag=by_tag)
+    serving = {key: count for key, count in counts.items() if key not in found}
+    for key in hidden(serving, min_healthy_ppm):
+        found[key] = "suspect"
+    return found
+
+
+def without_idle[C: Candidate](candidates: Iterable[C], rules: Rules | None) -> list[C]:
+    """Return the candidates that are not :func:`idle`."""
+    profiled = [(profile(instance, rules), instance) for instance in candidates]
+    skipped = idle({key for key, _ in profiled})
+    return [instance for key, instance in profiled if key not in skipped]
+
+
 def select[C: Candidate](
-    candidates: Iterable[C], rules: Rules | None, position: Position, min_healthy_ppm: int = 0
+    candidates: Iterable[C], rules: Rules | None, position: Position, min_healthy_ppm: int = 0, *, by_tag: bool = False
 ) -> SelectedInstances[C]:
-    """Apply a policy. Without one, all candidates form one group. Each group keeps the order of the candidates."""
+    """Apply a policy. Without one, there is one group. Each group keeps the order of the candidates."""
     profiled = [(profile(instance, rules, position), instance) for instance in candidates]
-    decision = decide(Counter([key for key, _ in profiled]), rules, position, min_healthy_ppm)
+    decision = decide(Counter([key for key, _ in profiled]), rules, position, min_healthy_ppm, by_tag=by_tag)
     members = (tuple([instance for key, instance in profiled if key in group.profiles]) for group in decision.groups)
     return SelectedInstances(decision, tuple(members))
 
 
 def decide(
-    counts: Mapping[Profile, int], rules: Rules | None, position: Position, min_healthy_ppm: int = 0
+    counts: Mapping[Profile, int],
+    rules: Rules | None,
+    position: Position,
+    min_healthy_ppm: int = 0,
+    *,
+    by_tag: bool = False,
 ) -> Decision:
     """Apply a policy, given the number of candidates of each profile."""
     counts = {key: count for key, count in counts.items() if count}
@@ -268,27 +325,31 @@ def decide(
     if rules is None:
         rules = _NO_RULES
 
-    in_split = {key: count for key, count in counts.items() if key.tags}
-    eligible = in_split or counts  # a split that would leave no instance is skipped
-    priority = min(key.priority for key in eligible)
-    best = {key: count for key, count in eligible.items() if key.priority == priority}
-    served = tags_with_traffic(best, min_healthy_ppm) if in_split else set()
+    skipped = idle(counts, by_tag=by_tag)
+    eligible = {key: count for key, count in counts.items() if skipped.get(key) != "split"}
+    serving = {key: count for key, count in counts.items() if key not in skipped}
+    priority = next(iter(serving)).priority
+    served = tags_with_traffic(serving, min_healthy_ppm) if rules.split else set()
     shares = [(tag, share) for tag, share in rules.split if tag in served]
     if not shares:
         shares = [("", limits.SPLIT_TOTAL)]
-    groups = tuple(_group(tag, share, _with_tag(eligible, tag), rules, min_healthy_ppm) for tag, share in shares)
+    groups = tuple(
+        _group(tag, share, _with_tag(eligible, tag), skipped, rules, min_healthy_ppm) for tag, share in shares
+    )
 
     steps = []
     if rules.use_priority:
         steps.append(_priority_step(eligible, priority))
     if rules.split:
-        steps.append(_split_step(rules, groups, eligible, priority))
+        steps.append(_split_step(rules, groups, eligible, skipped))
+    if weightless := sum(counts[key] for key, rule in skipped.items() if rule == "weight"):
+        steps.append(Step("weight", f"A weight of 0 leaves out {_instances(weightless)}."))
     if rules.prefer:
         steps += [_locality_step(rules, group, position) for group in groups]
     steps += filter(None, [_suspect_step(group, counts, min_healthy_ppm) for group in groups])
     if rules.use_weight:
         steps.append(Step("weight", "The first address of a DNS answer follows the weights of the instances."))
-    return Decision(groups, tuple(steps))
+    return Decision(groups, tuple(steps), skipped)
 
 
 def hidden(counts: Mapping[Profile, int], min_healthy_ppm: int) -> frozenset[Profile]:
@@ -317,25 +378,31 @@ def _with_tag(counts: Mapping[Profile, int], tag: str) -> dict[Profile, int]:
     return {key: count for key, count in counts.items() if not tag or tag in key.tags}
 
 
-def _group(tag: str, weight: int, counts: Mapping[Profile, int], rules: Rules, min_healthy_ppm: int) -> Group:
-    """Return the group of the best priority and the nearest sufficient tier. A tier includes the nearer ones."""
-    best = min(key.priority for key in counts)
+def _group(
+    tag: str,
+    weight: int,
+    counts: Mapping[Profile, int],
+    skipped: Collection[Profile],
+    rules: Rules,
+    min_healthy_ppm: int,
+) -> Group:
+    """Return the group of the nearest sufficient tier, without the idle profiles. A tier includes the nearer ones."""
     names = [*rules.prefer, ""]  # the last tier has no name, and contains every locality
     tiers = [
-        {key: count for key, count in counts.items() if key.priority == best and key.distance <= distance}
+        {key: count for key, count in counts.items() if key not in skipped and key.distance <= distance}
         for distance in range(len(names))
     ]
-    distance, left_out = _choose_tier(tiers, rules.prefer_min, min_healthy_ppm)
-    chosen = frozenset(tiers[distance]) - left_out
+    distance, suspects = _choose_tier(tiers, rules.prefer_min, min_healthy_ppm)
+    chosen = frozenset(tiers[distance]) - suspects
 
-    by_order: dict[tuple[int, int], list[Profile]] = {}
+    by_order: dict[tuple[int, bool, int], list[Profile]] = {}
     for key in counts.keys() - chosen:
-        fallback_distance = len(names) if key in left_out else key.distance  # hidden suspects come after every tier
-        by_order.setdefault((key.priority, fallback_distance), []).append(key)
+        fallback_distance = len(names) if key in suspects else key.distance  # hidden suspects come after every tier
+        by_order.setdefault((key.priority, not key.has_weight, fallback_distance), []).append(key)
     fallbacks = tuple(frozenset(by_order[order]) for order in sorted(by_order))
 
     size = sum(counts[key] for key in chosen)
-    return Group(tag, weight, names[distance], chosen, size, fallbacks, left_out)
+    return Group(tag, weight, names[distance], chosen, size, fallbacks, suspects)
 
 
 def _choose_tier(
@@ -350,18 +417,18 @@ def _choose_tier(
     if not any(key.is_suspect for key in tiers[nearest]):
         return nearest, frozenset()
 
-    left_out = {index: hidden(tiers[index], min_healthy_ppm) for index in sufficient}
-    kept = {index: tiers[index].keys() - left_out[index] for index in sufficient}
+    suspects = {index: hidden(tiers[index], min_healthy_ppm) for index in sufficient}
+    kept = {index: tiers[index].keys() - suspects[index] for index in sufficient}
     usable = [index for index in sufficient if not any(key.is_suspect for key in kept[index])]
     if not usable:
         usable = [index for index in sufficient if not any(key.is_refusing for key in kept[index])]
     if not usable:
-        return nearest, left_out[nearest]
+        return nearest, suspects[nearest]
     for index in usable:
         if sum(tiers[index][key] for key in kept[index]) >= prefer_min:
-            return index, left_out[index]
+            return index, suspects[index]
     widest = usable[-1]  # none keeps prefer_min instances, and this one keeps the most
-    return widest, left_out[widest]
+    return widest, suspects[widest]
 
 
 def _pools(counts: Mapping[Profile, int]) -> list[tuple[Mapping[Profile, int], str]]:
@@ -431,7 +498,9 @@ def _priority_step(counts: Mapping[Profile, int], priority: int) -> Step:
     return Step("priority", f"The lowest priority value is {priority}, which leaves {rest}.")
 
 
-def _split_step(rules: Rules, groups: Sequence[Group], eligible: Collection[Profile], priority: int) -> Step:
+def _split_step(
+    rules: Rules, groups: Sequence[Group], eligible: Collection[Profile], skipped: Mapping[Profile, RuleName]
+) -> Step:
     if not groups[0].tag:
         return Step("split", "No ready instance has a tag with a share above 0, so the split does not apply.")
     total = sum(group.weight for group in groups)
@@ -439,15 +508,18 @@ def _split_step(rules: Rules, groups: Sequence[Group], eligible: Collection[Prof
     served = {group.tag for group in groups}
     for tag, share in rules.split:
         if share and tag not in served:
-            priorities = {key.priority for key in eligible if tag in key.tags}
-            if priority in priorities:
-                reason = "has only instances whose ports have closed"
-            elif priorities:
-                reason = "has only standbys"
-            else:
-                reason = "has no ready instance"
+            reason = why_unserved({skipped.get(key) for key in eligible if tag in key.tags})
             detail += f" The tag {tag} {reason}, so its {percent(share):g}% go to the others."
     return Step("split", detail)
+
+
+def why_unserved(causes: Collection[RuleName | None]) -> str:
+    """Say why a tag with a share gets no traffic, given the rule that makes each of its instances idle, if any."""
+    if None in causes:
+        return "has only instances whose ports have closed"
+    if "weight" in causes:
+        return "has only instances with weight 0"
+    return "has only standbys" if causes else "has no ready instance"
 
 
 def _locality_step(rules: Rules, group: Group, position: Position) -> Step:

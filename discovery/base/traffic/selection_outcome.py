@@ -4,7 +4,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from discovery.base.traffic import selection
-from discovery.base.traffic.selection import Candidate, Decision, Group, Position, Profile, RuleName, Rules
+from discovery.base.traffic.selection import Candidate, Decision, Position, Profile, RuleName, Rules
 
 
 class Outcome(NamedTuple):
@@ -33,36 +33,46 @@ def outcomes(
     """Return the outcome for some of the candidates. ``weights`` has the sum of all candidates' weights by profile."""
     use_weight = rules is not None and rules.use_weight
     totals = [sum(weights[key] for key in group.profiles) if use_weight else 0 for group in decision.groups]
-    return [_outcome(instance, decision.groups, totals, rules, position) for instance in instances]
+    return [_outcome(instance, decision, totals, rules, position) for instance in instances]
 
 
 def _outcome(
-    instance: Candidate, groups: Sequence[Group], weight_totals: Sequence[int], rules: Rules | None, position: Position
+    instance: Candidate, decision: Decision, weight_totals: Sequence[int], rules: Rules | None, position: Position
 ) -> Outcome:
     """Return the outcome for a candidate. A group with a weight total of 0 divides its share equally."""
     key = selection.profile(instance, rules, position)
+    groups = decision.groups
     parts = {
         group.tag: group.weight * (instance.weight / total if total else 1 / group.size)
         for group, total in zip(groups, weight_totals, strict=True)
         if key in group.profiles
     }
     if not parts:
-        rule, detail = _exclusion(key, groups, position)
+        rule, detail = _exclusion(key, decision, position)
         return Outcome(rule=rule, detail=detail)
     percent = 100 * sum(parts.values()) / sum(group.weight for group in groups)
     return Outcome(tuple(filter(None, parts)), float(f"{percent:.4g}"))
 
 
-def _exclusion(key: Profile, groups: Sequence[Group], position: Position) -> tuple[RuleName, str]:
+def why_left_out(rule: RuleName, priority: int) -> str:
+    """Return the reason for a rule of :func:`selection.left_out`, as a phrase that follows an instance's name."""
+    if rule == "split":
+        return "has no tag with a share in the split"
+    if rule == "priority":
+        return f"is a standby: its priority is {priority}, and instances with a lower value are ready"
+    if rule == "weight":
+        return "has weight 0, and instances with a higher weight are ready"
+    return "is suspect, and other instances can take its traffic"
+
+
+def _exclusion(key: Profile, decision: Decision, position: Position) -> tuple[RuleName, str]:
     """Return the first rule that a profile fails, in the order of evaluation."""
-    if groups[0].tag and not key.tags:
-        return "split", "has no tag with a share in the split"
-    priority = next(iter(groups[0].profiles)).priority
-    if key.priority != priority:
-        return "priority", f"is a standby: its priority is {key.priority}, and instances with {priority} are ready"
+    if rule := decision.idle.get(key):
+        return rule, why_left_out(rule, key.priority)
+    groups = decision.groups
     own = [group for group in groups if not group.tag or group.tag in key.tags]  # none if its tag gave up its share
     if not own or any(key in group.hidden for group in own):
-        return "suspect", "is suspect, and other instances can take its traffic"
+        return "suspect", why_left_out("suspect", key.priority)
     tier = own[0].tier
     place = {"host": position.agent, "zone": position.locality, "region": selection.region(position.locality)}[tier]
     return "locality", f"is outside the client's {tier} {place}, which has enough ready instances"

@@ -285,9 +285,21 @@ class Facts:
         return any(instance.suspect for instance in self.instances)
 
     @property
+    def may_leave_out(self) -> bool:
+        """Whether a policy, a mark or a weight of 0 may keep a ready instance out of an answer."""
+        return bool(self.policy) or self.has_suspects or any(not instance.weight for instance in self.instances)
+
+    @property
     def needs_selection(self) -> bool:
         """Whether the server's selection explains the answer."""
-        return self._is_selected and (bool(self.policy) or self.has_suspects)
+        return self._is_selected and self.may_leave_out
+
+    @property
+    def is_flat_list(self) -> bool:
+        """Whether the name lists the instances that get traffic, regardless of shares above 0 and of locality."""
+        target = self.target
+        has_site = target.in_clusterset or bool(target.consul_zone and self.other_site)
+        return target.kind == "query" or (has_site and not (target.host or target.instance))
 
     @property
     def _is_selected(self) -> bool:

@@ -29,7 +29,7 @@ _HOLD: Final = re.compile(r"status .*(draining|maintenance)")  # the event of a 
 LISTED_MAX: Final = 20
 REMOVALS: Final = frozenset({"expired", "revoked", "container_died", "check_failed", "drained", "deregistered"})
 _PRIORITY: Final = {"not_ready": 0, "maintenance": 1, "draining": 2, "ready": 3}
-_EXCLUSIONS: Final = {"split": "no_share", "priority": "standby", "locality": "farther_tier"}
+_EXCLUSIONS: Final = {"split": "no_share", "priority": "standby", "weight": "no_weight", "locality": "farther_tier"}
 
 
 @dataclass(frozen=True)
@@ -244,8 +244,8 @@ def report(facts: Facts, instance: InstanceView) -> InstanceReport:
         reason += "; it is still served"
         if facts.target.host or facts.target.instance:
             reason += " under its own name"
-    if is_candidate and instance.weight == 0 and any(each.weight for each in candidates(facts)):
-        reason = _join_reasons(reason, "has weight 0, so callers that use weights choose the others")
+    if is_candidate and not rule and instance.weight == 0 and any(each.weight for each in candidates(facts)):
+        reason = _join_reasons(reason, "has weight 0, but this name still has it")
     if result and result.undelivered:
         cause = cause or "undelivered"
         reason = _join_reasons(reason, "is declared on this host, but not delivered to the cluster yet")

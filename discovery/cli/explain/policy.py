@@ -1,9 +1,10 @@
 """Report the result of a service's selection policy, and likely mistakes in it. No I/O.
 
 The server applies the rules (``GET …/selection``). This module reads its response. That route does not cover
-prepared queries, to which only the rule for suspects applies.
+flat lists such as prepared queries, so their outcomes are computed here.
 """
 
+from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
 
@@ -12,12 +13,12 @@ import msgspec
 from discovery.api.schema.responses.instances import InstanceView
 from discovery.api.schema.responses.selection import PositionView, SelectionGroup, SelectionOutcome, SelectionStep
 from discovery.base.text import brief
-from discovery.base.traffic.selection import Position, select
-from discovery.base.traffic.selection_outcome import outcomes
+from discovery.base.traffic import selection
+from discovery.base.traffic.selection_outcome import why_left_out
 from discovery.cli.explain import instances
 from discovery.cli.explain.facts import Facts, Finding
 from discovery.cli.explain.target import similar
-from discovery.client.instance import seen_from
+from discovery.client.instance import Instance, seen_from
 from discovery.client.service_state import ServiceSettings
 
 
@@ -88,16 +89,24 @@ def _placement(instance: InstanceView, outcome: SelectionOutcome | None) -> Plac
     return Placement(*place, outcome.rule is None, outcome.tags, percent, outcome.rule)
 
 
-def query_outcomes(facts: Facts, default_min_healthy_ppm: int) -> dict[str, SelectionOutcome]:
-    """Return the outcome for each candidate of a prepared query, by ID."""
+def list_outcomes(facts: Facts, default_min_healthy_ppm: int) -> dict[str, SelectionOutcome]:
+    """Return the outcome for each candidate of a flat list, by ID. Each site is a list of its own."""
     settings = ServiceSettings.from_json(msgspec.to_builtins(facts.service or {})).with_default(default_min_healthy_ppm)
-    candidates = seen_from(facts.viewpoint, list(map(instances.for_client, instances.candidates(facts))))
-    decision, _ = select(candidates, None, Position(), settings.min_healthy_ppm or 0)
-    results = outcomes(candidates, decision, {}, None, Position())
-    return {
-        each.id: SelectionOutcome(each.id, list(result.tags), result.percent, result.rule, result.detail)
-        for each, result in zip(candidates, results, strict=True)
-    }
+    by_tag = any(not tag.startswith("!") for tag in facts.target.tags)
+    by_site: dict[str, list[Instance]] = {}
+    for view in instances.candidates(facts):
+        by_site.setdefault(instances.site_of(view), []).append(instances.for_client(view))
+
+    found = {}
+    for site, members in by_site.items():
+        policy = None if site else settings.policy
+        profiles = {each.id: selection.profile(each, policy) for each in seen_from(facts.viewpoint, members)}
+        left_out = selection.left_out(Counter(profiles.values()), settings.min_healthy_ppm or 0, by_tag=by_tag)
+        for id, profile in profiles.items():
+            rule = left_out.get(profile)
+            detail = why_left_out(rule, profile.priority) if rule else ""
+            found[id] = SelectionOutcome(id, [], 0, rule, detail)
+    return found
 
 
 def describe_position(position: PositionView) -> str:
@@ -144,6 +153,10 @@ def diagnose(facts: Facts) -> Iterator[Finding]:
         yield from _about_position(facts, facts.selection.position)
         yield from _about_locations(facts)
         yield from _about_split(facts, facts.selection.groups)
+        yield from _about_skipped_split(facts, facts.selection.groups)
+    elif facts.policy and facts.is_flat_list and not facts.other_site:
+        message = "This name leaves out standbys and instances without a share, but ignores the rest of the policy."
+        yield Finding("note", "policy", message)
     elif facts.policy and not facts.policy_applies:
         yield Finding("note", "policy", "The service has a selection policy, but it does not apply to this name.")
     elif facts.policy and facts.answers:
@@ -190,6 +203,21 @@ def _about_locations(facts: Facts) -> Iterator[Finding]:
 def _never_near(ids: list[str], part: str) -> str:
     subject = f"Instance {ids[0]} has" if len(ids) == 1 else f"The instances {brief(ids)} have"
     return f"{subject} no {part}, which prefer needs."
+
+
+def _about_skipped_split(facts: Facts, groups: list[SelectionGroup]) -> Iterator[Finding]:
+    """Yield a finding if instances without a share get the traffic of the whole service."""
+    has_split = bool(facts.service and facts.service.split)
+    is_filtered = bool(facts.target.tags or facts.target.port)
+    if not has_split or is_filtered or not groups or groups[0].tag:
+        return
+    ids = [instance.id for instance in groups[0].instances]
+    yield Finding(
+        "warning",
+        "split_skipped",
+        f"No instance with a share is ready, so the traffic goes to {brief(ids)} without a share.",
+        f"Start an instance that has a share. If these must get no calls, run: discovery drain {facts.target.path} ID",
+    )
 
 
 def _about_split(facts: Facts, groups: list[SelectionGroup]) -> Iterator[Finding]:

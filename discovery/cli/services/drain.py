@@ -19,7 +19,7 @@ from discovery.base.validation import number_rules
 from discovery.cli.common import callers, decoding, options, output, targets
 from discovery.cli.common.command import Command, Group, is_given
 from discovery.cli.explain.holds import describe, end_command
-from discovery.cli.services import listing
+from discovery.cli.services import listing, weight_effect
 from discovery.client import http
 from discovery.client.service_names import Service
 lazy from discovery.api.schema.responses.agents import Agents
@@ -174,7 +174,8 @@ def weight() -> None:
 def set_weight(**selection: Any) -> None:
     """Give instances a weight until `weight reset`.
 
-    It lasts through restarts and new registrations. The weight of a Consul service comes only from its registration.
+    It lasts through restarts and new registrations. With the weight 0, an instance gets no traffic while another one
+    can take it. The weight of a Consul service comes only from its registration.
     """
     _change("weight", resume=None, **selection)
 
@@ -252,6 +253,8 @@ def _change(
         output.fail("no instance matches", hint="`discovery instances` lists them")
     if as_json:
         output.print_json({"instances": [document for view, document in results if view.status != _ABSENT]})
+    if new_weight is not None:
+        weight_effect.report(client, [view for view, _ in results], new_weight)
     if kind != "weight" and not resume:
         callers.note_affected(client, (_service_of(view) for view, _ in results))
 
@@ -272,6 +275,10 @@ def _warn_of_effect(effect: Sequence[ServiceEffect]) -> None:
     for each in effect:
         for tag in each.emptied_tags:
             output.warn(output.row([f"no ready instance with the tag {tag} is left in {_service_of(each)}"]))
+        if each.last_resorts:
+            ids = output.shortened(", ".join(each.last_resorts), _IDS_CHARS_MAX)
+            message = f"the traffic of {_service_of(each)} goes to {ids}, despite a share or a weight of 0"
+            output.warn(output.row([f"{message}; to stop that, drain those too"]))
         if not each.is_emptied:
             continue
         message = f"no ready instance is left in {_service_of(each)}"

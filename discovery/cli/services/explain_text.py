@@ -16,7 +16,7 @@ from discovery.cli.explain.instances import InstanceReport, has_failed_probe
 RECORDS_MAX: Final = 10
 LINE_CHARS_MAX: Final = 600
 _LIST_CHARS: Final = 118  # per line of a list
-_EXCLUSIONS: Final = {"split": "no share", "priority": "standby", "locality": "farther tier"}
+_EXCLUSIONS: Final = {"split": "no share", "priority": "standby", "weight": "weight 0", "locality": "farther tier"}
 
 
 class _TableRow(str):

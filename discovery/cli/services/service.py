@@ -305,9 +305,9 @@ def split_(
 ) -> None:
     """Show or change how the traffic of a service is divided among tags.
 
-    The shares must add up to 100, and replace the previous ones. An instance gets traffic only if it has a tag with a
-    share above 0. The share of a tag without a ready instance goes to the other tags. `discovery instances SERVICE`
-    shows the tags.
+    The shares must add up to 100, and replace the previous ones. An instance without a share gets no traffic while one
+    with a share is ready. The share of a tag without a ready instance goes to the other tags. `discovery instances
+    SERVICE` shows the tags.
     """
     if "=" in name:
         raise click.UsageError(f"{name!r} is not a service: the service comes first, as in `split web v1=90 v2=10`")
@@ -456,6 +456,8 @@ def _print_split(target: Service, view: ServiceView, report: split.SplitEffect, 
         click.echo(f"{target} has no split")
     for warning in report.warnings:
         output.warn(warning)
+    if sum(bool(row.share and row.traffic) for row in report.rows) > 1:
+        output.hint("clients of Consul's API, Eureka and Traefik skip a tag with 0%, but ignore the other shares")
 
 
 @service.command()

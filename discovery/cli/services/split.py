@@ -13,6 +13,7 @@ import msgspec
 from discovery.api.schema.responses.services import SettingsView
 from discovery.base import limits
 from discovery.base.traffic import selection
+from discovery.base.traffic.selection import RuleName
 from discovery.client.instance import Instance
 from discovery.client.service_state import ServiceSettings, ServiceState
 
@@ -74,7 +75,9 @@ def report(service: str, settings: SettingsView, instances: Sequence[Instance]) 
     split = settings.split
     policy = ServiceSettings.from_json(msgspec.to_builtins(settings))
     state = ServiceState(service, instances, policy, selection.Position())
-    traffic = {group.tag: group.percent for group in state.select((), None).groups}
+    groups = state.select((), None).groups
+    is_applied = all(group.tag for group in groups)
+    traffic = {group.tag: group.percent for group in groups} if is_applied else _percent_by_tag(groups[0].instances)
     ready = state.candidates()
     counts = Counter(tag for instance in ready for tag in set(instance.tags))
     rows = [Row(tag, share, counts[tag], traffic.get(tag, 0.0)) for tag, share in split.items()]
@@ -83,20 +86,32 @@ def report(service: str, settings: SettingsView, instances: Sequence[Instance]) 
     if not ready:
         return SplitEffect(rows, [f"{service} has no ready instance; run `discovery explain {service}` to see why"])
     known = {tag for instance in instances for tag in instance.tags}
-    is_applied = None not in traffic
-    warnings = [_unserved(row, is_applied, known) for row in rows if row.share and not row.traffic]
+    profiles = {selection.profile(instance, policy.policy) for instance in ready}
+    idle = selection.idle(profiles)
+    warnings = []
+    for row in rows:
+        if row.share and not row.traffic:
+            causes = {idle.get(profile) for profile in profiles if row.tag in profile.tags}
+            warnings.append(_unserved(row, is_applied, known, causes))
     if not is_applied:
-        warnings.append(f"the split has no effect: traffic goes to all ready instances ({len(ready)}), with any tag")
+        count = len(groups[0].instances)
+        warnings.append(f"the split has no effect: traffic goes to all ready instances ({count}), with any tag")
     elif others := [instance for instance in ready if split.keys().isdisjoint(instance.tags)]:
         warnings.append(_left_out(others))
     return SplitEffect(rows, warnings)
 
 
-def _unserved(row: Row, is_applied: bool, known: Collection[str]) -> str:
+def _percent_by_tag(instances: Sequence[Instance]) -> dict[str | None, float]:
+    """Return the part of some instances that has each tag."""
+    counts = Counter(tag for instance in instances for tag in set(instance.tags))
+    return {tag: selection.percent(count, len(instances)) for tag, count in counts.items()}
+
+
+def _unserved(row: Row, is_applied: bool, known: Collection[str], causes: Collection[RuleName | None]) -> str:
     """Return the warning for a tag that has a share but gets no traffic."""
     effect = f", so its {row.share:g}% go to the other tags" if is_applied else ""
     if row.tag in known:
-        return f"the tag {row.tag!r} has {'only standbys' if row.ready else 'no ready instance'}{effect}"
+        return f"the tag {row.tag!r} {selection.why_unserved(causes)}{effect}"
     return f"no instance has the tag {row.tag!r}{effect}"
 
 

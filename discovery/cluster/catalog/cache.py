@@ -11,7 +11,9 @@ from typing import Final
 import msgspec
 
 from discovery.base import limits
-from discovery.base.traffic.selection import Position, Profile
+from discovery.base.model import Instance
+from discovery.base.traffic.health import CheckStatus
+from discovery.base.traffic.selection import Position
 from discovery.cluster.registry.sized_cache import SizedCache
 
 _ENTRY_BYTES: Final = 250  # an instance or a name, with its place in a dictionary
@@ -36,7 +38,8 @@ class ListedInstance(msgspec.Struct, frozen=True, gc=False):
 
     Args:
         name: the service name as the client spelled it.
-        profile: the one that it has without a policy.
+        spec: as the caller sees it. Whether it gets traffic also depends on the others, so that is not cached.
+        status: the worst of its checks.
         json: empty in a variant that needs only names and tags.
         unless_member: it holds only while its node is not a cluster member, whose address and liveness come from Raft.
         mirrored_id: the service ID if a sync has copied the instance, otherwise empty.
@@ -47,8 +50,8 @@ class ListedInstance(msgspec.Struct, frozen=True, gc=False):
     node: str
     node_meta: dict[str, str]
     position: Position
-    profile: Profile
-    passing: bool
+    spec: Instance
+    status: CheckStatus
     json: bytes
     unless_member: bool
     mirrored_id: str
@@ -165,7 +168,7 @@ class CatalogCache:
 def _size(instance: ListedInstance) -> int:
     meta = instance.node_meta
     texts = (instance.name, instance.node, instance.json, *instance.tags, *meta, *meta.values())
-    parts = (instance.tags, meta, instance.position, instance.profile, *texts)
+    parts = (instance.tags, meta, instance.position, instance.spec, *texts)
     return _ENTRY_BYTES + len(instance.mirrored_id) + sum(map(getsizeof, parts))
 
 

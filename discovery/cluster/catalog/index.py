@@ -500,6 +500,8 @@ def _is_new(store: Store, stored: KeyRecord, label: str, id: str, revision: int)
     instance = store.instance(catalog_names.NAMESPACE, label, id)
     if instance is None or instance.spec.status == "draining" or instance.spec.declared:
         return False
+    if store.may_have_idle(catalog_names.NAMESPACE, label):  # it may start or end the synthetic check of any instance
+        return False
     return instance.create_revision == stored.create_revision == revision
 
 

@@ -92,6 +92,7 @@ def _unshared(original: Catalog) -> Catalog:
     catalog.hosted = original.hosted.copy()
     catalog.suspects = original.suspects.copy()
     catalog.impaired = original.impaired.copy()
+    catalog.weightless = original.weightless.copy()
     catalog.by_term = InstanceIndex(original.by_term)
     catalog.mirrored_nodes = {node: specs.copy() for node, specs in original.mirrored_nodes.items()}
     catalog.namespaces = original.namespaces.copy()

@@ -27,12 +27,14 @@ from discovery.base.model import (
     InstanceRecord,
     KeyRecord,
     Lease,
+    Policy,
     ServiceRecord,
     Token,
 )
 from discovery.base.naming.sites import is_mirror
 from discovery.base.naming.zones import AliasIndex
 from discovery.base.traffic.holds import DRAINS, Absence, Intent
+from discovery.base.traffic.selection import sets_aside
 from discovery.cluster.store import replica
 from discovery.cluster.store.apply import (
     audit,
@@ -364,6 +366,20 @@ class Store:
     def suspects(self) -> Collection[tuple[str, str, str]]:
         """A live view of the namespace, service and ID of each instance that has a mark."""
         return self._tables.catalog.suspects
+
+    @property
+    def weightless(self) -> Collection[tuple[str, str]]:
+        """A live view of the namespace and name of each service that has an instance with weight 0."""
+        return self._tables.catalog.weightless
+
+    def policy(self, namespace: str, service: str) -> Policy | None:
+        """Return the selection policy of a service, if it has one."""
+        record = self.service(namespace, service)
+        return None if record is None else record.spec.policy
+
+    def may_have_idle(self, namespace: str, service: str) -> bool:
+        """Return whether a share, a priority or a weight can keep traffic from an instance of a service."""
+        return (namespace, service) in self.weightless or sets_aside(self.policy(namespace, service))
 
     def min_healthy_ppm(self, namespace: str, service: str) -> int:
         """Return the ``min_healthy`` of a service, or else the cluster's default, or 0."""

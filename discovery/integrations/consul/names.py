@@ -146,6 +146,9 @@ def _with_policy(
 
 def _without_policy(catalog: Catalog, zone: Origin, roster: ServiceRoster, tag: bytes, rtype: int) -> LookupResult:
     only_passing = zone.settings.only_passing
+    if not tag and roster.has_mixed_weights():  # of another site, because a local service would select
+        group = roster.matching(Criteria(frozenset([PASSING] if only_passing else [])), rtype, None)
+        return NXDOMAIN if group is None else _group_records(catalog, zone, roster, group, rtype, is_unfiltered=True)
     if not tag and (not roster.has_instances() or (rtype != codes.SRV and (roster.is_virtual() or not only_passing))):
         return _service_records(catalog, roster, rtype)
     if only_passing:
@@ -178,7 +181,7 @@ def _service_records(catalog: Catalog, roster: ServiceRoster, rtype: int) -> Loo
 def _selected_records(
     catalog: Catalog, zone: Origin, roster: ServiceRoster, pool: Pool, rtype: int, port: bytes
 ) -> LookupResult:
-    """Look up a service that has a policy or suspects, or its instances that have a named TCP port."""
+    """Look up a service that needs a selection, or its instances that have a named TCP port."""
     settings = catalog.origin.settings
     ports = (b"tcp", port) if port else None
     plan = pool.instances(codes.SRV, ports) if port or rtype == codes.SRV else None
@@ -410,7 +413,10 @@ def _first_match(
         roster = _find_service(catalog, service, site)
         if roster is None:
             continue
-        group = roster.matching(criteria.at_other_site() if site else criteria, rtype)
+        if site:
+            group = roster.matching(criteria.at_other_site(), rtype, None)
+        else:
+            group = roster.matching(criteria, rtype, roster.policy)
         if group is not None:
             return roster, group
     return None

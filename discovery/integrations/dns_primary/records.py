@@ -198,8 +198,8 @@ def _selected(
     roster: ServiceRoster, candidates: list[PublishedInstance]
 ) -> Generator[None, None, list[PublishedInstance]]:
     """Return the candidates that the policy selects for a client without a position, in all groups together."""
-    policy = roster.settings.policy if roster.settings is not None else None
-    if policy is None:
+    policy = roster.policy
+    if policy is None and not roster.has_mixed_weights():
         return candidates
     position = selection.Position()
     profiles: list[selection.Profile] = []
@@ -217,7 +217,7 @@ def _selected(
 
 def _selected_addresses(roster: ServiceRoster) -> Generator[None, None, Addresses]:
     """Return the addresses of the instances that :func:`_selected` chooses among all."""
-    if roster.settings is None or roster.settings.policy is None:
+    if roster.policy is None and not roster.has_mixed_weights():
         return roster.addresses
     addresses = Addresses()
     for number, instance in enumerate((yield from _selected(roster, list(roster.published.values()))), 1):

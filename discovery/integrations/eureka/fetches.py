@@ -17,6 +17,7 @@ from discovery.api.request.pagination import in_slices
 from discovery.base import limits
 from discovery.base.access.acl import AccessTarget, permission_error
 from discovery.base.errors import NotFound, Unavailable
+from discovery.base.model import Policy
 from discovery.base.reserved_keys import catalog_names
 from discovery.base.traffic import selection
 from discovery.base.traffic.selection import Profile
@@ -120,14 +121,15 @@ async def _readable(call: Call, listing: EurekaListing, services: Iterable[str])
         if viewpoint is not None:
             seen = [entry.seen_from(viewpoint) async for entry in in_slices(entries)]
             entries = [entry for entry in seen if entry.action != DELETED]
-        if service in with_suspects:
-            entries = await _without_suspects(entries, suspects.min_healthy_ppm(call, namespace, service))
+        if service in with_suspects or service in listing.idle:
+            policy = listing.idle[service].policy if service in listing.idle else None
+            entries = await _with_traffic(entries, policy, suspects.min_healthy_ppm(call, namespace, service))
         found += entries
     return found
 
 
-async def _without_suspects(entries: list[Entry], min_healthy_ppm: int) -> list[Entry]:
-    """Omit the suspects of a service that others can replace. Clients choose among those with one virtual address.
+async def _with_traffic(entries: list[Entry], policy: Policy | None, min_healthy_ppm: int) -> list[Entry]:
+    """Omit the instances of a service that get no traffic. Clients choose among those with one virtual address.
 
     They are not shown as DOWN, because an application reports the status of its own entry as part of its health.
     """
@@ -135,11 +137,11 @@ async def _without_suspects(entries: list[Entry], min_healthy_ppm: int) -> list[
     async for entry in in_slices(entries):
         if entry.status == "UP":
             vip = mapping.vips(entry.app, entry.record)["vipAddress"]
-            groups.setdefault(vip, {})[entry.id] = suspects.profile(entry.record.spec)
+            groups.setdefault(vip, {})[entry.id] = selection.profile(entry.record.spec, policy)
     hidden_ids: set[str] = set()
     async for profiles in in_slices(groups.values()):
-        hidden = selection.hidden(Counter(profiles.values()), min_healthy_ppm)
-        hidden_ids.update(id for id, profile in profiles.items() if profile in hidden)
+        left_out = selection.left_out(Counter(profiles.values()), min_healthy_ppm)
+        hidden_ids.update(id for id, profile in profiles.items() if profile in left_out)
     return [entry for entry in entries if entry.id not in hidden_ids]
 
 
@@ -165,15 +167,18 @@ async def delta(call: Call, listing: EurekaListing, is_xml: bool) -> bytes:
     namespace = call.parameters["namespace"]
     viewpoint = call.viewpoint
     suspected = listing.suspects_for(viewpoint)
-    with_suspects = {service for service, _ in suspected}
-    counts = await _counts(call, listing, excluded=with_suspects)
+    selective = {service for service, _ in suspected} | listing.idle.keys()
+    counts = await _counts(call, listing, excluded=selective)
     recent = in_slices(listing.recent.values())
     entries = [entry async for _, entry in recent if call.can_read(namespace, entry.record.spec.service)]
-    if viewpoint is not None or suspected:
-        offered = await _readable(call, listing, with_suspects)
+    if viewpoint is not None or selective:
+        offered = await _readable(call, listing, selective)
         counts.update([entry.status for entry in offered])
         entries = [entry for entry in entries if entry.action == DELETED or _key(entry) not in suspected]
-        entries += _suspect_changes(call, suspected, offered)
+        # A change to another instance can hide a suspect or bring it back, so every delta has them all.
+        entries += [entry for (service, _), entry in suspected.items() if call.can_read(namespace, service)]
+        served = set(map(_key, offered))
+        entries = [_as_offered(entry, selective, served) async for entry in in_slices(entries)]
         entries = [entry.seen_from(viewpoint) async for entry in in_slices(entries)]
     # The Java client adopts a new application with all its instances, and removes only those that it visits later.
     entries.sort(key=lambda entry: entry.action == DELETED)
@@ -208,14 +213,10 @@ def _key(entry: Entry) -> tuple[str, str]:
     return entry.record.spec.service, entry.record.spec.id
 
 
-def _suspect_changes(call: Call, suspected: dict[tuple[str, str], Entry], offered: list[Entry]) -> list[Entry]:
-    """Return every suspect as present or deleted, because a change to another instance can hide it or bring it back."""
-    served = {_key(entry) for entry in offered if entry.record.spec.is_suspect}
-    return [
-        entry if (service, id) in served else entry.deleted()
-        for (service, id), entry in suspected.items()
-        if call.can_read(call.parameters["namespace"], service)
-    ]
+def _as_offered(entry: Entry, selective: set[str], served: set[tuple[str, str]]) -> Entry:
+    """Return an entry as deleted if it is not among those that one of the ``selective`` services offers."""
+    is_left_out = entry.record.spec.service in selective and _key(entry) not in served
+    return entry.deleted() if is_left_out else entry
 
 
 async def by_vip(field: str, call: Call, listing: EurekaListing, is_xml: bool) -> bytes:

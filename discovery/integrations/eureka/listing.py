@@ -5,6 +5,9 @@ and fetches the full list if its counts by status then differ from the server's.
 so a delta must never omit one. The three minutes therefore start when this listing learns of a change, because its
 clients cannot have known it earlier. After a restart or a restore, nothing is known about what they have. Every
 instance then counts as changed, and so does every removal in the store's change log.
+
+Whether an instance gets traffic depends on the others and on the policy. So every change to a service also counts as a
+change to the instances that are or were idle.
 """
 
 import asyncio
@@ -13,7 +16,7 @@ import weakref
 from collections import Counter, OrderedDict
 from collections.abc import Callable
 from itertools import takewhile
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -22,7 +25,8 @@ from discovery.api.request.context import Call
 from discovery.api.request.pagination import in_slices
 from discovery.base import limits
 from discovery.base.mappings import add_counts
-from discovery.base.model import Instance, InstanceRecord
+from discovery.base.model import Instance, InstanceRecord, Policy
+from discovery.base.traffic import selection
 from discovery.base.traffic.hosts import record_seen_from
 from discovery.base.traffic.reach import Viewpoint
 from discovery.cluster.registry.sized_cache import SizedCache
@@ -73,6 +77,13 @@ class Entry(msgspec.Struct, gc=False):
         return formats.instance(document, xml_name is not None)
 
 
+class Idle(NamedTuple):
+    """The IDs of a service's instances that some caller may not get, and the policy under which they are idle."""
+
+    ids: frozenset[str]
+    policy: Policy | None
+
+
 class EurekaListing:
     """A copy of a namespace that catches up when it is read. Hold ``lock`` to refresh or read it.
 
@@ -81,6 +92,7 @@ class EurekaListing:
         counts: the number of entries by service and status.
         totals: the number of entries by status.
         suspects: the entries of suspect instances, by service and instance ID.
+        idle: by service, for those that have idle instances.
         recent: the entries of a delta by service, application and ID, each with the time of its change; oldest first.
         revision: the revision of the last change.
         stamp: is replaced whenever the content of a list or a delta changes.
@@ -102,6 +114,7 @@ class EurekaListing:
         self.counts: Final[Counter[tuple[str, str]]] = Counter()
         self.totals: Final[Counter[str]] = Counter()
         self.suspects: Final[dict[tuple[str, str], Entry]] = {}
+        self.idle: Final[dict[str, Idle]] = {}
         self.recent: Final[OrderedDict[tuple[str, str, str], tuple[float, Entry]]] = OrderedDict()
         self.revision = 0
         self.stamp = object()
@@ -159,8 +172,10 @@ class EurekaListing:
         is_continued = source == self._source and self._seen >= store.floor
         change_sets = store.changes_since(self._seen if is_continued else store.floor)
         self._source = None  # until this has finished, in case it is cancelled
+        changed: set[str] = set()
         if not is_continued:
             await self._rescan(store, now_s)
+            changed.update(self.services, self.idle)
         async for change_set in in_slices(change_sets):
             for change in change_set.changes:
                 if change.resource == "instance" and change.namespace == self._namespace:
@@ -169,6 +184,11 @@ class EurekaListing:
                     self.revision = max(self.revision, change_set.revision)
                 elif change.resource == "service" and self._may_hide():  # min_healthy may have changed
                     self.stamp = object()
+                if change.namespace == self._namespace:
+                    changed.add(change.service)
+        async for service in in_slices(sorted(changed)):
+            if await self._review_idle(store, service, now_s):
+                self.revision = max(self.revision, revision)
         self._source = source
         self._seen = revision
         self._refreshed_s = now_s
@@ -180,15 +200,43 @@ class EurekaListing:
             self.recent.popitem(last=False)
             self.stamp = object()
 
+    async def _review_idle(self, store: Store, service: str, now_s: float) -> bool:
+        """Find the idle instances of a service that has changed. Return whether it has or had any."""
+        before = self.idle[service].ids if service in self.idle else frozenset()
+        policy = store.policy(self._namespace, service)
+        entries = self.services.get(service, {})
+        ids: frozenset[str] = frozenset()
+        if store.may_have_idle(self._namespace, service):
+            profiles = {
+                id: selection.profile(entry.record.spec, policy)
+                async for id, entry in in_slices(entries.items())
+                if entry.status == "UP"
+            }
+            idle = selection.idle(set(profiles.values()))
+            ids = frozenset(id for id, profile in profiles.items() if profile in idle)
+
+        async for id in in_slices(sorted((before | ids) & entries.keys())):
+            self._note(entries[id], now_s)
+        if ids:
+            self.idle[service] = Idle(ids, policy)
+        else:
+            self.idle.pop(service, None)
+        return bool(before or ids)
+
     async def follow_viewpoint(self, host: str, viewpoint: Viewpoint | None, now_s: float) -> None:
         """Count an instance as changed if the callers of a host get another address for it than at their last read."""
         known = self._viewpoints.get(host)
         if viewpoint == known:
             return
         entries = [entry for by_id in self.services.values() for entry in by_id.values()]
+        changed = set()
         async for entry in in_slices(entries):
             if record_seen_from(viewpoint, entry.record) != record_seen_from(known, entry.record):
                 self._note(entry, now_s)
+                changed.add(entry.record.spec.service)
+        for service in sorted(changed & self.idle.keys()):  # an idle instance may replace one that is withheld
+            async for id in in_slices(sorted(self.idle[service].ids)):
+                self._note(self.services[service][id], now_s)
         self._viewpoints[host] = viewpoint
         if len(self._viewpoints) > limits.AGENTS_MAX:
             del self._viewpoints[next(iter(self._viewpoints))]

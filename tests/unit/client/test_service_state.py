@@ -34,7 +34,7 @@ def test_pick_chooses_a_group_by_share_then_by_priority_and_weight() -> None:
         instance("b", "v1", meta={"rack": "7"}),
         instance("standby", "v1", priority=1),
         instance("idle", "v1", weight=0),
-        instance("c", "v2", "eu", priority=5, weight=0),
+        instance("c", "v2", "eu", priority=5),
         instance("down", "v2", status="draining"),
         instance("other", "eu", "old"),
     ]

@@ -11,6 +11,7 @@ from typing import Any, Final
 
 import msgspec
 
+from discovery.base.mappings import add_counts
 from discovery.base.model import Change, Instance, InstanceRecord, Mirror, Service, ServiceRecord
 from discovery.base.naming import sites
 from discovery.base.naming.zones import AliasIndex
@@ -112,6 +113,7 @@ class Catalog:
         hosted: the same for the instances that its marks apply to.
         suspects: the same for all instances that have a mark.
         impaired: the same for those that are not ready, or have a warning or a mark.
+        weightless: the number of instances with weight 0, by namespace and service.
         by_term: the instances by address, by certain metadata, and by the host names that ``hosted`` lacks.
         configured: the namespace and name of the services that have settings, as an ordered set.
         with_callers: those of them that have ``allow_from``.
@@ -138,6 +140,7 @@ class Catalog:
         "services",
         "suspects",
         "tombstones",
+        "weightless",
         "with_callers",
     )
 
@@ -148,6 +151,7 @@ class Catalog:
         self.hosted: dict[str, set[tuple[str, str, str]]] = {}
         self.suspects: set[tuple[str, str, str]] = set()
         self.impaired: set[Names] = set()
+        self.weightless: dict[tuple[str, str], int] = {}
         self.by_term = InstanceIndex()
         self.configured: dict[tuple[str, str], None] = {}
         self.active_hosts: dict[tuple[str, str], str] = {}
@@ -242,7 +246,7 @@ class Catalog:
         return size
 
     def index_instance(self, spec: Instance) -> None:
-        """Add an instance to ``local``, ``hosted``, ``suspects``, ``impaired`` and ``by_term``, where it belongs."""
+        """Add an instance to the indexes from ``local`` to ``by_term``, where it belongs."""
         names = (spec.namespace, spec.service, spec.id)
         if spec.local:
             self.local.setdefault(spec.node, set()).add(names)
@@ -252,6 +256,8 @@ class Catalog:
             self.suspects.add(names)
         if spec.is_impaired:
             self.impaired.add(names)
+        if not spec.weight:
+            add_counts(self.weightless, [names[:2]], 1)
         self.by_term.add(terms_of(spec, host), names, spec)
 
     def unindex_instance(self, spec: Instance) -> None:
@@ -264,6 +270,8 @@ class Catalog:
         if spec.marks:
             self.suspects.remove(names)
         self.impaired.discard(names)
+        if not spec.weight:
+            add_counts(self.weightless, [names[:2]], -1)
         self.by_term.discard(terms_of(spec, host), names)
 
     def names_at(self, *places: str) -> set[Names]:

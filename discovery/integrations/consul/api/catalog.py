@@ -9,8 +9,7 @@ An item of ``None`` in a list marks a skipped entry. It lets a long scan pause, 
 """
 
 import itertools
-from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -24,7 +23,6 @@ from discovery.base.model import Instance, InstanceRecord, Port
 from discovery.base.reserved_keys import catalog_names, core_keys
 from discovery.base.reserved_keys.catalog_names import labels
 from discovery.base.reserved_keys.catalog_records import ServiceRecord
-from discovery.base.traffic import selection
 from discovery.cluster.catalog import check_plan, node_plan, parsing, service_plan
 from discovery.cluster.catalog.cache import ListedInstance, ShortResponse
 from discovery.cluster.catalog.fields import (
@@ -45,7 +43,7 @@ from discovery.cluster.catalog.reader import (
 )
 from discovery.cluster.registry import topics
 from discovery.cluster.registry.topics import Topic
-from discovery.integrations.consul.api import nearness
+from discovery.integrations.consul.api import nearness, no_traffic
 from discovery.integrations.consul.api.catalog_access import (
     list_topics,
     nodes_for,
@@ -65,7 +63,7 @@ from discovery.integrations.consul.api.catalog_lists import (
 )
 from discovery.integrations.consul.api.catalog_scans import ScanQuery, node_entries, scan_json
 from discovery.integrations.consul.protocol.filter import Fields, parse
-from discovery.integrations.consul.protocol.filter_fields import CATALOG, NODE, SERVICE
+from discovery.integrations.consul.protocol.filter_fields import CATALOG, HEALTH, NODE, SERVICE
 from discovery.integrations.consul.protocol.formats import catalog_json, node_json, service_json
 
 
@@ -185,14 +183,13 @@ async def list_service(
         ordered = nearness.nearest_first(selected, await nearness.origin(request), lambda item: item.position)
         selected = [item async for item in in_slices(ordered)]
     if only_passing:
-        selected = [item for item in selected if item.passing]
+        selected = [item for item in selected if item.status == "passing"]
     if request.has("filter"):
         selected = [item async for item in in_slices(selected) if predicate(msgspec.json.decode(item.json))]
-    if has_suspects:
-        counts = Counter([item.profile for item in selected])
-        hidden = selection.hidden(counts, suspects.min_healthy_ppm(call, request.namespace, label))
-        selected = [item for item in selected if item.profile not in hidden]
-    body = json_array([item.json for item in selected])
+    if has_suspects or (fields is HEALTH and store.may_have_idle(request.namespace, label)):
+        body = json_array(await _with_traffic(request, label, selected, predicate, only_passing=only_passing))
+    else:
+        body = json_array([item.json for item in selected])
 
     # A cached response would outlast a change to the members, to staleness, or to the default for min_healthy.
     is_cacheable = label != SERVER_SERVICE and not has_suspects
@@ -201,6 +198,27 @@ async def list_service(
         has_one_topic = len(labels(name)) == 1 and lists.viewpoint is None
         cache_response(request, label, format, ShortResponse(body, index if has_one_topic else 0))
     return request.respond_encoded(body, index)
+
+
+async def _with_traffic(
+    request: ConsulRequest,
+    label: str,
+    instances: Sequence[ListedInstance],
+    predicate: Callable[[Any], bool],
+    *,
+    only_passing: bool,
+) -> list[bytes]:
+    """Encode the entries of a health list so that no client picks an instance that gets no traffic."""
+    rules = await no_traffic.rules(request, label, instances)
+    if only_passing:
+        return [item.json for item, rule in zip(instances, rules, strict=True) if rule is None]
+    parts = []
+    async for item, rule in in_slices(zip(instances, rules, strict=True)):
+        if rule is None or not no_traffic.is_shown(rule):
+            parts.append(item.json)
+        elif predicate(entry := no_traffic.with_check(item, rule)):  # the filter may ask for healthy instances
+            parts.append(msgspec.json.encode(entry))
+    return parts
 
 
 def _address_topics(request: ConsulRequest, name: str) -> tuple[Topic, ...]:

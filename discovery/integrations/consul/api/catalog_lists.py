@@ -12,9 +12,9 @@ import msgspec
 from discovery.api.consul_wire.request import ConsulRequest, local_address
 from discovery.api.http import read_budget
 from discovery.api.http.chunked import SINGLE_WRITE_BYTES
-from discovery.api.request import suspects
 from discovery.api.request.pagination import SCAN_STEP
 from discovery.base.access import acl
+from discovery.base.traffic import health
 from discovery.cluster.catalog.cache import CatalogCache, ListedInstance, Query, ShortResponse, TagLists, cache_key
 from discovery.cluster.catalog.index import CatalogIndex, service_topic
 from discovery.cluster.catalog.reader import CatalogReader, ServiceEntry
@@ -31,7 +31,7 @@ Format = Callable[[CatalogReader, ServiceEntry], dict[str, Any]]
 
 
 def listed(reader: CatalogReader, entry: ServiceEntry, format: Format | None) -> ListedInstance:
-    """Encode an instance. It passes if all ``Checks`` in its JSON do. Without ``format``, it has no JSON."""
+    """Encode an instance. Its status is that of the ``Checks`` in its JSON. Without ``format``, it has no JSON."""
     fields = format(reader, entry) if format else {}
     return ListedInstance(
         name=entry.name,
@@ -39,8 +39,8 @@ def listed(reader: CatalogReader, entry: ServiceEntry, format: Format | None) ->
         node=entry.node.name,
         node_meta=entry.node.meta,
         position=entry.position,
-        profile=suspects.profile(entry.instance.spec),
-        passing=all(check["Status"] == "passing" for check in fields.get("Checks", ())),
+        spec=entry.instance.spec,
+        status=health.worst(check["Status"] for check in fields.get("Checks", ())),
         json=_encode(fields) if format else b"",
         unless_member=entry.node.name in reader.possible_members,
         mirrored_id=entry.id if entry.is_mirrored else "",

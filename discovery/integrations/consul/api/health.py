@@ -4,6 +4,7 @@ The generators here yield ``None`` where a long scan may pause; responses omit t
 """
 
 import functools
+import itertools
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
@@ -11,12 +12,13 @@ import msgspec
 from aiohttp import web
 
 from discovery.api.consul_wire.request import ConsulRequest, filter_items
+from discovery.api.request.pagination import in_slices
 from discovery.base.reserved_keys.catalog_records import STATUSES, CheckRecord, NodeRecord
 from discovery.base.traffic.selection import Position
 from discovery.cluster.catalog.fields import reject
 from discovery.cluster.catalog.index import ALL_CHECKS, node_topics
-from discovery.cluster.catalog.reader import CatalogNodes, CatalogReader, ServiceEntry
-from discovery.integrations.consul.api import nearness
+from discovery.cluster.catalog.reader import CatalogNodes, CatalogReader, ServiceEntry, stored_label
+from discovery.integrations.consul.api import nearness, no_traffic
 from discovery.integrations.consul.api.catalog import (
     json_array,
     list_service,
@@ -25,6 +27,7 @@ from discovery.integrations.consul.api.catalog import (
     wait_for_index,
 )
 from discovery.integrations.consul.api.catalog_access import list_topics, nodes_for, reader_for, service_topics
+from discovery.integrations.consul.api.catalog_lists import CatalogLists
 from discovery.integrations.consul.api.catalog_scans import ScanQuery, node_entries, scan_json
 from discovery.integrations.consul.protocol.filter import parse
 from discovery.integrations.consul.protocol.filter_fields import CHECK, HEALTH
@@ -36,7 +39,7 @@ ANY: Final = "any"
 async def service(request: ConsulRequest) -> web.StreamResponse:
     """Handle ``GET /v1/health/service/{name}``.
 
-    ``?passing`` selects the instances whose checks all pass, without the suspects that the others can replace.
+    ``?passing`` selects the instances whose checks all pass, without those that get no traffic.
     """
     return await list_service(request, health_json, HEALTH, only_passing=request.flag("passing"))
 
@@ -63,7 +66,24 @@ async def checks(request: ConsulRequest) -> web.Response:
         for entry in service_entries(reader, name)
         for check in (None, *reader.checks_of(entry))
     )
-    return await _checks_response(request, items, index)
+    idle = await _idle_checks(request, [stored_label(request.call.store, name, request.namespace)])
+    return await _checks_response(request, itertools.chain(items, idle), index)
+
+
+async def _idle_checks(request: ConsulRequest, labels: Iterable[str]) -> list[dict[str, Any]]:
+    """Return the check of each instance of these services that gets no traffic."""
+    lists = CatalogLists(request)
+    found = []
+    async for label in in_slices(labels):
+        if not request.call.store.may_have_idle(request.namespace, label):
+            continue
+        listed = await lists.instances(label, health_json)
+        instances = [item async for item in in_slices(listed) if node_matches(request, item.node_meta)]
+        rules = await no_traffic.rules(request, label, instances)
+        async for item, rule in in_slices(zip(instances, rules, strict=True)):
+            if rule is not None and no_traffic.is_shown(rule):
+                found.append(no_traffic.with_check(item, rule)["Checks"][-1])
+    return found
 
 
 async def _checks_response(request: ConsulRequest, items: Iterable[dict[str, Any] | None], index: int) -> web.Response:
@@ -106,17 +126,30 @@ def _node_checks(
 
 
 async def state(request: ConsulRequest) -> web.StreamResponse:
-    """Handle ``GET /v1/health/state/{state}``: all checks with that status."""
+    """Handle ``GET /v1/health/state/{state}``: all checks with that status.
+
+    Load balancers ask for ``any``, so it has the checks of idle instances. Alerts ask for ``critical``, which has not.
+    """
     state = request.call.parameters["state"].lower()
     if state not in (ANY, *STATUSES):
         reject(f"Invalid state {state[:40]!r}: must be any, passing, warning or critical")
     index = await wait_for_index(request, *list_topics(request, ALL_CHECKS))
     parse(request.param("filter"), CHECK)  # rejects an invalid filter before the scan
     parts = await scan_json(request, _checks_in_state(request, state))
+    if state == ANY:
+        idle = await _idle_checks(request, _selective_services(request))
+        parts = [*parts, *map(msgspec.json.encode, idle)]
     if request.param("filter") or request.has("near"):
         items = (check for part in parts for check in msgspec.json.decode(b"[%b]" % part))
         return await _checks_response(request, items, index)
     return request.respond_encoded(json_array(parts), index)
+
+
+def _selective_services(request: ConsulRequest) -> list[str]:
+    """Return the services that have settings or a weight of 0. No other can have idle instances."""
+    store = request.call.store
+    configured = [(record.spec.namespace, record.spec.name) for record in store.all_services()]
+    return sorted({label for namespace, label in (*configured, *store.weightless) if namespace == request.namespace})
 
 
 def _checks_in_state(request: ConsulRequest, state: str) -> ScanQuery:

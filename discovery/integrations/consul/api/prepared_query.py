@@ -381,8 +381,8 @@ def _results(
     entries = itertools.chain(servers, reader.entries_of(label, shuffled=bool(limit)))
     ordered = nearness.nearest_first(entries, origin, lambda entry: entry.position)
     candidates: Iterator[ServiceEntry | None] = map(candidate, ordered)
-    if suspects.exist(store, request.namespace, label, viewpoint):
-        candidates = _without_suspects(candidates, suspects.min_healthy_ppm(request.call, request.namespace, label))
+    if store.may_have_idle(request.namespace, label) or suspects.exist(store, request.namespace, label, viewpoint):
+        candidates = _with_traffic(request, query, label, candidates)
     count = 0
     for entry in candidates:
         if entry is None:
@@ -394,15 +394,21 @@ def _results(
             return
 
 
-def _without_suspects(candidates: Iterator[ServiceEntry | None], min_healthy_ppm: int) -> Iterator[ServiceEntry | None]:
+def _with_traffic(
+    request: ConsulRequest, query: QueryRecord, label: str, candidates: Iterator[ServiceEntry | None]
+) -> Iterator[ServiceEntry | None]:
     """Yield the candidates that get traffic, and ``None`` where the caller can pause."""
+    policy = request.call.store.policy(request.namespace, label)
     profiled = []
     for entry in candidates:
         yield None
         if entry is not None:
-            profiled.append((suspects.profile(entry.instance.spec), entry))
-    hidden = selection.hidden(Counter([profile for profile, _ in profiled]), min_healthy_ppm)
-    yield from (entry for profile, entry in profiled if profile not in hidden)
+            profiled.append((selection.profile(entry.instance.spec, policy), entry))
+    counts = Counter([profile for profile, _ in profiled])
+    min_healthy_ppm = suspects.min_healthy_ppm(request.call, request.namespace, label)
+    by_tag = any(not tag.startswith("!") for tag in query.tags)
+    left_out = selection.left_out(counts, min_healthy_ppm, by_tag=by_tag)
+    yield from (entry for profile, entry in profiled if profile not in left_out)
 
 
 def _matches(query: QueryRecord, entry: ServiceEntry) -> bool:

@@ -98,7 +98,9 @@ class _Assignment:
         """Return whether the endpoints depend on the selection rules, or must have the form that gRPC needs."""
         if self._selector.policy is not None or self._query.proxyless:
             return True
-        return not self._selector.is_virtual and suspects.exist(store, *self._service, self._query.viewpoint)
+        if self._selector.is_virtual:
+            return False
+        return self._service in store.weightless or suspects.exist(store, *self._service, self._query.viewpoint)
 
     def adopt_settings(self, store: Store, min_healthy_ppm: int) -> bool:
         """Adopt the store's settings if at most the shares of a split have changed. Else the object is obsolete."""

@@ -36,12 +36,11 @@ _Step = dict[Kind, int]
 """The endpoints of one group that serve together, with the weights of their instances."""
 
 
-def plan(sizes: Mapping[Kind, int], decision: Decision, use_weight: bool, levels_max: int) -> list[dict[Kind, int]]:
+def plan(sizes: Mapping[Kind, int], decision: Decision, levels_max: int) -> list[dict[Kind, int]]:
     """Return the kinds of each priority, with the weight of one endpoint. Other kinds must get no traffic.
 
     Args:
         sizes: the number of endpoints of each kind.
-        use_weight: an instance with weight 0 gets almost no traffic. Otherwise it counts as weight 1.
         levels_max: the number of priorities. Later fallbacks share the last.
     """
     holders: dict[Profile, list[tuple[Kind, Role]]] = {}
@@ -50,9 +49,10 @@ def plan(sizes: Mapping[Kind, int], decision: Decision, use_weight: bool, levels
             holders.setdefault(role.profile, []).append((kind, role))
     placed: set[Kind] = set()
     groups = [(group.weight, _steps((group.profiles, *group.fallbacks), holders, placed)) for group in decision.groups]
-    levels = list(_levels(groups, sizes, placed, use_weight))
-    standbys = sorted((key for key in holders if key.tags), key=lambda key: (key.priority, key.distance, key.tags))
-    levels += _levels([(1, _steps([(key,) for key in standbys], holders, placed))], sizes, placed, use_weight)
+    levels = list(_levels(groups, sizes, placed))
+    standbys = [key for key in holders if key.tags]
+    standbys.sort(key=lambda key: (key.priority, not key.has_weight, key.distance, key.tags))
+    levels += _levels([(1, _steps([(key,) for key in standbys], holders, placed))], sizes, placed)
     if len(levels) > levels_max:
         levels[levels_max - 1 :] = [{kind: 1.0 for level in levels[levels_max - 1 :] for kind in level}]
     return [_integer_weights(level, sizes) for level in levels]
@@ -74,13 +74,13 @@ def _steps(
 
 
 def _levels(
-    groups: Sequence[tuple[int, Iterator[_Step]]], sizes: Mapping[Kind, int], placed: set[Kind], use_weight: bool
+    groups: Sequence[tuple[int, Iterator[_Step]]], sizes: Mapping[Kind, int], placed: set[Kind]
 ) -> Iterator[dict[Kind, float]]:
     """Yield the next step of all groups, with relative weights. An endpoint of two groups gets a part of each share."""
     while steps := [(share, step) for share, rest in groups if (step := next(rest, None))]:
         level: dict[Kind, float] = {}
         for share, step in steps:
-            weights = effective_weights([weight if use_weight else weight or 1 for weight in step.values()])
+            weights = effective_weights(list(step.values()))
             total = sum(weight * sizes[kind] for kind, weight in zip(step, weights, strict=True))
             for kind, weight in zip(step, weights, strict=True):
                 level[kind] = level.get(kind, 0.0) + (share * weight / total if len(steps) > 1 else weight)

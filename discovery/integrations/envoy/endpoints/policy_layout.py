@@ -1,8 +1,8 @@
-"""Arrange the endpoints of a service that has a policy or suspects, or for a gRPC client (:mod:`.plan`).
+"""Arrange the endpoints of a service that has a policy, suspects or a weight of 0, or for gRPC (:mod:`.plan`).
 
 Envoy gets the plan as endpoint weights, which it applies without any cluster option. Endpoints that must get no traffic
 have the last priority, because Envoy moves traffic away from a priority that has unhealthy endpoints.
-For the same reason, a suspect instance stays healthy and gets a later priority.
+For the same reason, an instance that is suspect or has weight 0 stays healthy and gets a later priority.
 
 gRPC ignores endpoint weights and requires weighted localities. It gets one locality per kind, and only endpoints that
 may get traffic. It also skips a locality that is still connecting, so each tag of a split has a resource of its own,
@@ -209,12 +209,11 @@ class PolicyLayout:
         sizes = {kind: cell.size for kind, cell in self._cells.items()}
         candidates: dict[Profile, int] = self._candidates if sizes else {}
         decision = selection.decide(candidates, self.policy, self._position, self._min_healthy_ppm)
-        use_weight = self.policy is not None and self.policy.use_weight
         levels_max = envoy_groups.PRIORITIES_MAX - 1
-        levels = plan(sizes, decision, use_weight, levels_max)
+        levels = plan(sizes, decision, levels_max)
         for group in decision.groups:
             if self._selector.split == split_prefix(group.tag):
-                own = plan(sizes, decision._replace(groups=(group,)), use_weight, levels_max)[0]
+                own = plan(sizes, decision._replace(groups=(group,)), levels_max)[0]
                 others = ({kind: weight for kind, weight in level.items() if kind not in own} for level in levels)
                 levels = [own, *filter(None, others)]
         return levels, dict.fromkeys(sorted(set(sizes).difference(*levels)), 1)

@@ -1,4 +1,4 @@
-"""Arrange the endpoints of a service without a policy or suspects: one Envoy priority per instance priority."""
+"""Arrange the endpoints of a service that needs no selection: one Envoy priority per instance priority."""
 
 from collections.abc import Iterable
 from typing import Final

@@ -199,7 +199,7 @@ def _endpoint(
     endpoint: dict[str, Any] = {"address": _address(addresses[0], port), "hostname": hostname or ""}
     if len(addresses) > 1:
         endpoint["additional_addresses"] = [{"address": _address(address, port)} for address in addresses[1:]]
-    weight = weight or 1  # Envoy rejects 0, which in SRV means "rarely"
+    weight = weight or 1  # Envoy rejects 0, so the policy's layout gives such an endpoint a later priority
     return addresses, port.port, {"endpoint": endpoint, "health_status": health, "load_balancing_weight": weight}
 
 

@@ -14,7 +14,7 @@ from urllib.parse import quote
 import msgspec
 
 from discovery.api.schema.responses.syncs import Syncs
-from discovery.base.reserved_keys import catalog_names
+from discovery.base.reserved_keys import catalog_names, mirrored
 from discovery.client.http import Client
 from discovery.client.problem import format_problem
 from discovery.client.protocol import Unreachable
@@ -237,4 +237,7 @@ class Handover:
 
 
 def _is_as_healthy(entry: HealthEntry | None, old: Registrations) -> bool:
-    return entry is not None and (entry.status != "critical" or old.is_critical(entry.service))
+    if entry is None:
+        return False
+    checks = [check for check in entry.checks or () if check.name != mirrored.NO_TRAFFIC]
+    return objects.worst(checks) != "critical" or old.is_critical(entry.service)

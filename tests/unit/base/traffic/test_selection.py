@@ -5,7 +5,7 @@ import random
 import pytest
 
 from discovery.base.model import Instance, Policy
-from discovery.base.traffic.selection import TIERS, Position, decide, effective_weights, profile, select
+from discovery.base.traffic.selection import TIERS, Position, decide, effective_weights, idle, profile, select
 
 HERE = Position("h1", "eu/a")
 CANARY = (("v1", 9000), ("v2", 1000))
@@ -93,6 +93,35 @@ def test_step_reports_an_agent_without_locality():
 def test_weight_zero_counts_only_if_all_have_it():
     assert effective_weights([0, 3]) == [0, 3]
     assert effective_weights([0, 0]) == [1, 1]
+
+
+def test_weight_0_leaves_out_an_instance_even_if_it_is_nearer():
+    assert groups([instance("a", "h1", weight=0), instance("b")], Policy(prefer=("host",))) == {"": ["b"]}
+
+
+def test_primary_with_weight_0_promotes_no_standby():
+    assert groups([instance("a", weight=0), instance("b", priority=1)], Policy(use_priority=True)) == {"": ["a"]}
+
+
+def test_tag_with_only_weight_0_gives_up_its_share():
+    instances = [instance("a", tags=("v1",)), instance("b", tags=("v2",), weight=0)]
+    assert steps(instances, Policy(split=CANARY)) == [
+        ("split", "Traffic goes 100% to v1. The tag v2 has only instances with weight 0, so its 10% go to the others."),
+        ("weight", "A weight of 0 leaves out 1 instance."),
+    ]
+
+
+def test_no_instance_becomes_idle_when_others_leave():
+    """Eureka's deltas rely on this, because each caller sees only some of the instances."""
+    rng = random.Random(1)
+    policy = Policy(use_priority=True, split=CANARY)
+    for _ in range(300):
+        specs = [
+            instance("a", tags=rng.choice([(), ("v1",)]), priority=rng.randrange(2), weight=rng.randrange(2))
+            for _ in range(4)
+        ]
+        profiles = [profile(spec, policy) for spec in specs]
+        assert idle(profiles[:2]).keys() <= idle(profiles).keys()
 
 
 def model(instances, policy):

@@ -34,7 +34,6 @@ def silent(id, host, **fields):
         ([suspect("a"), live("b")], 500_000, "b", "1 of 2 instances is suspect and left out"),
         ([suspect("a"), live("b")], 500_001, "ab", "min_healthy"),
         ([suspect("a"), suspect("b"), live("c")], 0, "abc", "more than half"),
-        ([suspect("a"), live("b", weight=0)], 0, "ab", "weight 0"),
         ([suspect("a"), live("b", priority=1)], 0, "ab", "standbys"),
         ([closed("a"), closed("b"), live("c")], 0, "c", "2 of 3 instances are suspect and left out"),
         ([closed("a"), closed("b"), live("c")], 500_000, "abc", "min_healthy"),
@@ -42,7 +41,6 @@ def silent(id, host, **fields):
         ([closed("a"), suspect("b")], 0, "b", "Closed ports leave out 1 instance"),
         ([closed("a"), suspect("b"), live("c")], 0, "c", "left out"),
         ([closed("a"), suspect("b"), suspect("c"), live("d")], 0, "bcd", "more than half"),
-        ([closed("a"), live("b", weight=0)], 0, "ab", "weight 0"),
         ([closed("a"), closed("b", priority=1), live("c", priority=1)], 0, "ac", "standbys"),
         ([silent("a", "h2"), silent("b", "h2"), live("c")], 0, "c", "left out"),
         ([silent("a", "h2"), silent("b", "h3"), live("c")], 0, "abc", "more than half"),
@@ -53,6 +51,16 @@ def test_step_says_whether_suspects_are_hidden(specs, ppm, ids, reason):
 
     assert [spec.id for spec in members] == list(ids)
     assert reason in decision.steps[0].detail
+
+
+@pytest.mark.parametrize("marked", [suspect, closed])
+def test_suspect_gives_no_traffic_to_weight_0(marked):
+    specs = [marked("a"), live("b", weight=0)]
+    decision, (members,) = select(specs, None, HERE, by_tag=True)
+
+    assert selected(specs) == "a"
+    assert members == tuple(specs)
+    assert "weight 0" in decision.steps[0].detail
 
 
 @pytest.mark.parametrize("weakened", [{"doubt": "port_unconfirmed"}, {"marks": ("host", "port")}])
@@ -175,8 +183,8 @@ def test_closed_port_gets_calls_only_if_no_equal_instance_is_left(seed):
         assert ("port" in served) == all(spec.suspect == "port" for spec in specs)
 
 
-def selected(specs, policy=None):
-    [members] = select(specs, policy, HERE).members
+def selected(specs, policy=None, *, by_tag=False):
+    [members] = select(specs, policy, HERE, by_tag=by_tag).members
     return "".join(spec.id for spec in members)
 
 
@@ -205,8 +213,10 @@ def test_nearest_tier_stays_if_none_can_hide_its_suspects():
 def test_suspects_stay_if_they_are_most_of_the_instances_with_a_weight(policy):
     among_primaries = [suspect("a"), live("b", weight=0), live("c", priority=1)]
     among_all = [live("a"), live("b", weight=0), suspect("c", priority=1), suspect("d", priority=1)]
-    assert selected(among_primaries, policy) == "abc"
-    assert selected(among_all, policy) == "abcd"
+    assert selected(among_primaries, policy) == "ac"
+    assert selected(among_all, policy) == "acd"
+    assert selected(among_primaries, policy, by_tag=True) == "abc"
+    assert selected(among_all, policy, by_tag=True) == "abcd"
 
 
 def test_hidden_suspects_take_over_after_far_instances_and_before_standbys():

@@ -165,12 +165,12 @@ def test_max_addresses_is_noted_only_for_the_names_that_it_limits():
     assert "max_addresses" not in codes(facts_of(members, f"i1.{WEB}", max_addresses=1))
 
 
-def test_instance_that_registered_with_weight_0_is_told_why_it_gets_no_calls():
+def test_instance_that_registered_with_weight_0_is_told_if_a_name_still_has_it():
     idle = instance(1)
     other = instance(2)
     facts = facts_of([idle, other])
     idle.weight = 0
     other.weight = 1
 
-    assert instances.report(facts, idle).reason == "has weight 0, so callers that use weights choose the others"
+    assert instances.report(facts, idle).reason == "has weight 0, but this name still has it"
     assert instances.report(facts, other).reason == ""

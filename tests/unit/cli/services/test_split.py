@@ -63,7 +63,7 @@ def test_usage_error_sends_nothing(cli: Any, server: Any, arguments: str, messag
         ({"blue": 60, "green": 20, "v3": 20}, [75, 25, 0], ["no instance has the tag 'v3', so its 20% go to"]),
         ({"blue": 90, "green": 0, "red": 10}, [100, 0, 0], ["the tag 'red' has no ready instance, so its 10% go to"]),
         ({"blue": 90, "GREEN": 10}, [100, 0], ["no instance has the tag 'GREEN'", "1 ready instance gets no traffic"]),
-        ({"blue": 0, "gren": 100}, [0, 0], ["no instance has the tag 'gren'", "no effect: traffic goes to all ready"]),
+        ({"blue": 0, "gren": 100}, [66.67, 0], ["no instance has the tag 'gren'", "no effect: traffic goes to all"]),
     ],
 )
 def test_report_warns_of_unexpected_traffic(shares: Any, traffic: list[float], warnings: list[str]) -> None:

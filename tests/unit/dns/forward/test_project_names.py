@@ -4,6 +4,7 @@ import dnslib
 import pytest
 from msgspec.structs import replace
 
+from discovery.base.model import Policy, Service
 from discovery.base.traffic import reach
 from discovery.base.traffic.container_names import NO_PROJECT, UNKNOWN_PROJECT
 from discovery.base.traffic.hosts import FROM_HOST, AddressState, HostNetwork, NetworkedHost
@@ -249,6 +250,17 @@ def test_health_leaves_the_project_some_replicas(overlay, name):
 
     overlay.zone.put_instance(replica("api", "d", 4))
     assert all_answers(overlay, name) == {"4"}
+
+
+@pytest.mark.parametrize("fields", [{"tags": ("v2",)}, {"tags": ("v1",), "weight": 0}], ids=["share", "weight"])
+def test_container_without_traffic_has_only_its_own_name(overlay, fields):
+    overlay.zone.put_service(Service("shop", "api", policy=Policy(split=(("v1", 10_000), ("v2", 0)))))
+    overlay.zone.put_instance(replica("api", "a", 1, tags=("v1",)))
+    overlay.zone.put_instance(replica("api", "b", 2, **fields))
+
+    assert all_answers(overlay, "api") == {"1"}
+    assert all_answers(overlay, "app") == {"1"}
+    assert all_answers(overlay, "shop-api-2") == {"2"}
 
 
 def test_shared_alias_leaves_out_a_dead_server(overlay):

@@ -112,13 +112,13 @@ def test_split_uses_the_lowest_ttl_of_all_groups() -> None:
     assert {dnslib.DNSRecord.parse(server.handle_datagram(query_packet(WEB))).a.ttl for _ in range(20)} == {2}
 
 
-def test_policy_skips_browsing_prepared_queries_and_virtual_addresses() -> None:
+def test_policy_skips_browsing_and_virtual_addresses() -> None:
     specs = [instance("web", f"w{n}", f"10.0.0.{n}", ports={"http": 80}, priority=n, tags=("t",)) for n in (1, 2)]
     registry = web(Policy(use_priority=True), *specs)
     registry.queries["all"] = {"service": "web"}
     server = responder(registry, HERE)
     assert answers(server, f"_http._tcp.{WEB} PTR") == sets(f"w1._http._tcp.{WEB}.,w2._http._tcp.{WEB}.")
-    assert answers(server, "all.query.consul A") == sets("10.0.0.1,10.0.0.2")
+    assert answers(server, "all.query.consul A") == sets("10.0.0.1")
     assert answers(server, "2.0.0.10.in-addr.arpa PTR") == sets(f"w2.{WEB}.")
     zone_of(server).put_service(replace(registry.settings["default", "web"], type="virtual", virtual_ips=("10.9.0.1",)))
     assert answers(server, f"{WEB} A") == answers(server, "web.service.consul A") == sets("10.9.0.1")
@@ -228,7 +228,7 @@ def expected_answers(
         return "NXDOMAIN", [[]]
     is_consul = owner.endswith("consul")
     candidates = [spec for spec in specs if spec.ports or is_consul] if rtype == "SRV" else []
-    groups = select(candidates or specs, settings.policy, Position(HERE.node, HERE.locality)).members
+    groups = select(candidates or specs, settings.policy, Position(HERE.node, HERE.locality), by_tag=bool(tags)).members
     if not candidates:
         possible = expected_addresses(groups, "A" if rtype == "SRV" else rtype)
         return "NOERROR", possible if rtype != "SRV" or all(map(host_name, itertools.chain(*groups))) else [[]]
@@ -367,7 +367,7 @@ def test_first_record_follows_the_weights_of_instances(kind: str, copies: int) -
         {1: 10, 3: 30, 6: 60}, abs=2
     )
     assert len({first_address(reply)[1::2] for reply in replies}) == 6  # each address of an instance comes first
-    assert len({str(record.rdata) for record in dnslib.DNSRecord.parse(replies[0]).rr}) == min(24, 7 * copies)
+    assert len({str(record.rdata) for record in dnslib.DNSRecord.parse(replies[0]).rr}) == min(24, 6 * copies)
 
 
 def test_small_shares_and_weights_are_served() -> None:
@@ -520,7 +520,7 @@ def test_growing_pool_serves_only_selected_instances_under_changes(seed: int, mo
         zone_of(server).put_instance(specs[number])
         tags = rng.sample("abc", 2)
         candidates = [spec for spec in specs.values() if set(tags) <= set(spec.tags)]
-        [members] = select(candidates, policy, Position(HERE.node, HERE.locality)).members
+        [members] = select(candidates, policy, Position(HERE.node, HERE.locality), by_tag=True).members
         expected = {spec.addresses[0] for spec in members}
         reply = dnslib.DNSRecord.parse(server.handle_datagram(query_packet(".".join([*tags, "_tag", WEB]))))
         served = {str(record.rdata) for record in reply.rr}

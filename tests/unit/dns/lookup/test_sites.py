@@ -103,6 +103,11 @@ class Model:
                 ]
         return "", []
 
+    def listed(self, site: str, tag: str = "", port: str = "") -> Sequence[Instance]:
+        """Return the instances of a site in a flat list, which has no local standby."""
+        candidates = self.ready(site, tag, port)
+        return self.selected(tag, port)[1] if candidates and not site else candidates
+
     def cases(self) -> Iterator[tuple[str, str, Outcome]]:
         """Yield names, types and their outcomes."""
         for name, tag in (
@@ -129,10 +134,10 @@ class Model:
         yield "web.service.east.consul", "A", addresses(east)
         yield "_web._v2.service.east.dc.consul", "A", addresses(self.ready("east", "v2"))
         preferred = sorted(["west", "east"], key=self.registry.stale_sites.__contains__)
-        yield "q.query.consul", "A", addresses(next(filter(None, [self.ready(s, "v2") for s in ("", *preferred)]), []))
-        everywhere = [spec for site in ("", *SITES) for spec in self.ready(site)]
+        yield "q.query.consul", "A", addresses(next(filter(None, [self.listed(s, "v2") for s in ("", *preferred)]), []))
+        everywhere = [spec for site in ("", *SITES) for spec in self.listed(site)]
         targets = [
-            f"{spec.id}.{site or 'home'}.{SET}." for site in ("", *SITES) for spec in self.ready(site, "", "grpc")
+            f"{spec.id}.{site or 'home'}.{SET}." for site in ("", *SITES) for spec in self.listed(site, "", "grpc")
         ]
         for name, rtype, expected in (
             (SET, "A", addresses(everywhere)),
@@ -142,6 +147,13 @@ class Model:
             (f"east.{SET}", "A", NODATA if east else NXDOMAIN),
         ):
             yield name, rtype, expected if self.has_zone else REFUSED
+
+
+@pytest.mark.parametrize("name", ["web.service.east.consul", SET])
+def test_other_site_leaves_out_weight_0(name: str) -> None:
+    registry = Registry().put(at("east", "a", "10.0.1.1"), at("east", "b", "10.0.1.2", weight=0))
+    reply = responder(registry, HERE).handle_datagram(query_packet(name, "A"))
+    assert outcome(reply) == found("10.0.1.1")
 
 
 def names(data: Sequence[str]) -> Outcome:

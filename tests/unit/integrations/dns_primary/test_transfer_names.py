@@ -24,18 +24,26 @@ def test_axfr_omits_standbys_and_tags_without_a_share_but_not_other_localities()
         [
             Service("default", "web", policy=policy),
             instance("web", "a", "10.0.0.1", ports={"http": 80}, tags=("v1",), locality="eu/a"),
-            instance("web", "b", "10.0.0.2", ports={"http": 80}, tags=("v2",), locality="eu/b", weight=0),
+            instance("web", "b", "10.0.0.2", ports={"http": 80}, tags=("v2",), locality="eu/b", weight=2),
             instance("web", "c", "10.0.0.3", ports={"http": 80}, tags=("v0",)),
             instance("web", "d", "10.0.0.4", ports={"http": 80, "admin": 81}, tags=("v1",), priority=1),
         ]
     )
     assert transferred(zone, WEB, codes.A) == ["10.0.0.1", "10.0.0.2"]
     for owner in (WEB, f"_http._tcp.{WEB}"):
-        assert transferred(zone, owner, codes.SRV) == [f"0 0 80 b.{WEB}.", f"0 1 80 a.{WEB}."]
+        assert transferred(zone, owner, codes.SRV) == [f"0 1 80 a.{WEB}.", f"0 2 80 b.{WEB}."]
     assert transferred(zone, f"_admin._tcp.{WEB}", codes.SRV) == [f"1 1 81 d.{WEB}."]
     assert transferred(zone, f"d.{WEB}", codes.A) == ["10.0.0.4"]
     change(zone, ("default", "web", "a"), ("default", "web", "b"))
     assert transferred(zone, WEB, codes.A) == ["10.0.0.4"]
+
+
+def test_axfr_omits_weight_0_while_another_instance_has_a_weight() -> None:
+    zone = make_zone([instance("web", "a", "10.0.0.1"), instance("web", "b", "10.0.0.2", weight=0)])
+    assert transferred(zone, WEB, codes.A) == ["10.0.0.1"]
+    assert transferred(zone, f"b.{WEB}", codes.A) == ["10.0.0.2"]
+    change(zone, ("default", "web", "a"))
+    assert transferred(zone, WEB, codes.A) == ["10.0.0.2"]
 
 
 def test_axfr_has_a_cname_for_each_allowed_alias_in_the_main_zone() -> None:

@@ -113,10 +113,11 @@ async def test_standbys_follow_the_primaries(web: Web, use_priority: bool, level
     await web.expect(*levels)
 
 
-@pytest.mark.parametrize(("use_weight", "shares"), [(False, {1: 0.5, 2: 0.5}), (True, {1: 1, 2: 0})])
-async def test_weight_zero_gets_no_traffic_with_use_weight(web: Web, use_weight: bool, shares: Any) -> None:
-    await web.set(Policy(prefer=("zone",), use_weight=use_weight), instance(1, weight=1), instance(2, weight=0))
-    await web.expect(shares)
+@pytest.mark.parametrize("policy", [None, Policy(use_weight=True), Policy(use_priority=True)])
+async def test_weight_zero_comes_after_the_others_and_before_standbys(web: Web, policy: Policy | None) -> None:
+    standbys = [instance(3, priority=1)] if policy and policy.use_priority else []
+    await web.set(policy, instance(1, weight=1), instance(2, weight=0), *standbys)
+    await web.expect({1: 1}, {2: 1}, *[{3: 1} for _ in standbys])
 
 
 async def test_instance_with_two_tags_gets_a_part_of_both_shares(web: Web) -> None:
@@ -184,7 +185,7 @@ def test_weights_of_a_large_service_fit_in_32_bits(policy: Policy) -> None:
     keys = [selection.profile(instance(1, tag), policy, POSITION) for tag in ("v1", "v2")]
     sizes = {Kind((Role(key, 0, 65_535 - number),), "HEALTHY"): 100_000 for number, key in enumerate(keys)}
     counts: dict[Profile, int] = dict.fromkeys(keys, 100_000)
-    [level] = plan(sizes, selection.decide(counts, policy, POSITION), policy.use_weight, 127)
+    [level] = plan(sizes, selection.decide(counts, policy, POSITION), 127)
     first, second = (level[kind] * size for kind, size in sizes.items())
     assert first + second < 2**31
     assert second / (first + second) == pytest.approx(0.0001 if policy.split else 0.5, rel=0.01)

@@ -33,7 +33,7 @@ async def test_assignment_has_health_weight_and_priority(client: Any) -> None:
     for id, more in (
         ("a", {"weight": 7, "priority": 10}),
         ("b", {"priority": 20, "status": "draining"}),
-        ("c", {"priority": 10, "status": "not_ready", "weight": 0}),
+        ("c", {"priority": 10, "status": "not_ready"}),
         ("d", {"priority": 10, "status": "maintenance"}),
     ):
         await client.request("PUT", f"{WEB}/{id}", {"address": f"10.0.0.{ord(id)}", "ports": {"http": 8080}, **more})

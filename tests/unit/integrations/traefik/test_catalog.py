@@ -126,6 +126,7 @@ async def test_container_without_expose_gets_its_lowest_listening_port(node):
         {"status": "not_ready"},
         {"status": "draining"},
         {"status": "maintenance"},
+        {"weight": 0},
         {"meta": {"cluster_address": "10.210.1.3", "environment": "staging"}},
         {"meta": {"published": "10.0.0.1"}},  # the labels name the container's ports, not the host's
     ],
