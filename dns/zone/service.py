@@ -264,7 +264,7 @@ class ServiceRoster:
         """Return the index for tag queries and the selection policy. It is built on first use."""
         index = self._form.index or self._form.build_index()
         if index.selector is None:
-            index.selector = self._new_selector(origin, self.policy)
+            index.selector = self._new_selector(origin, self.settings.policy if self.settings is not None else None)
         if self.suspects:
             index.selector.set_min_healthy(self._min_healthy_ppm)
         return index.selector
