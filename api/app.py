@@ -69,6 +69,8 @@ class ApiSettings(msgspec.Struct, frozen=True):
         certificate_names: returns the DNS names in the current HTTPS certificate.
         link: makes this an edge, and connects it to the nodes.
         reload: reloads the configuration as SIGHUP does.
+        leave: takes this host out of the cluster in the name of an actor, and stops its daemon.
+        failed_s: returns for how long an agent has failed at least.
         definition_errors: returns how many errors keep services or checks of this host's files from being registered.
         authority: the cluster's CA, with which hosts join; ``None`` without its key.
         host: the agent's record of what the clients on its host have registered.
@@ -90,6 +92,8 @@ class ApiSettings(msgspec.Struct, frozen=True):
     certificate_names: Callable[[], Iterable[str]] = lambda: ()
     link: Link | None = None
     reload: Callable[[], Awaitable[None]] | None = None
+    leave: Callable[[str], Awaitable[None]] | None = None
+    failed_s: Callable[[str], float] = lambda agent: 0.0
     authority: Authority | None = None
     host: RecordKeeper | None = None
     dns_addresses: tuple[str, ...] = ()
@@ -115,6 +119,8 @@ class App:
         self.agents = AgentDirectory.of(registry)
         self.link: Final = settings.link
         self.reload = settings.reload
+        self.leave = settings.leave
+        self.failed_s = settings.failed_s
         self.definition_errors = settings.definition_errors
         self.authority: Final = settings.authority
         self.certificate_names = settings.certificate_names

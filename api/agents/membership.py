@@ -1,4 +1,4 @@
-"""Handlers for ``/api/v1/agents``: list the agents, register and renew edges, and remove failed agents."""
+"""Handlers for ``/api/v1/agents``: list the agents, register and renew edges, and remove agents."""
 
 import ipaddress
 import re
@@ -93,6 +93,7 @@ def _view(call: Call, agent: NodeRecord, lag: Lag, members: list[NodeRecord]) ->
         in_maintenance=agent.name in call.store.held_hosts,
         suspect=agent.name in call.store.suspect_hosts,
         awaited=_is_awaited(call, agent, lag),
+        ephemeral=agent.ephemeral,
     )
 
 
@@ -171,6 +172,8 @@ async def heartbeat(call: Call) -> web.StreamResponse:
     contacts = cast(NodeRegistry, call.registry).agents  # edges forward all writes
     if not await contacts.renew(agent_membership.lease_of(call.store, name, fields["registration"])):
         raise NotFound(f"the lease of agent {name} has expired: register it again")
+    if host_removal.is_parked(call.store, name):  # it has returned while it was being removed
+        await host_removal.unpark(call.registry, name, call.actor)
     if "revision" in fields:
         contacts.report(name, fields["revision"], _with_nat(call, name, fields.get("conditions", ())))
     headers = ALREADY_VISIBLE | contacts.wall_clock.exchange(name, call.request.headers)
@@ -193,8 +196,17 @@ def _with_nat(call: Call, name: str, raised: tuple[Condition, ...]) -> tuple[Con
     return (cause, *raised) if cause else raised
 
 
+async def leave(call: Call) -> web.StreamResponse:
+    """Remove an edge at its own request, with its local services and its host's holds. Its token lasts seven days."""
+    require_agent(call, _name(call))
+    lock = LEAVE.read(call.body)["lock"]
+    async with admitted(call, "registration"):
+        await agent_membership.leave(call.registry, _name(call), lock, call.actor)
+    return call.responses.build(204, None, JSON, ALREADY_VISIBLE)
+
+
 async def remove(call: Call) -> web.StreamResponse:
-    """Remove an agent with its local services, and revoke its token. 409 while it is alive, unless it has joined."""
+    """Remove an agent with its local services and holds, and revoke its token. 409 if alive, unless it has joined."""
     token = await agent_membership.remove(call.registry, _name(call), call.actor, even_if_alive=True)
     return call.responses.build(204, None, JSON, ALREADY_VISIBLE | ({host_removal.REVOKED: token} if token else {}))
 
@@ -318,8 +330,10 @@ AGENT: Final = Body(
         "ca": Field(_LINE, "The digest of the CAs in its host's CA file, or unwritable"),
         "datacenter": Field(_LINE, "Must be the cluster's datacenter"),
         "network": Field(_NETWORK.kind_of(HostNetwork), "The network of its host"),
+        "ephemeral": Field(FLAG, "Whether to remove it two minutes after it has failed"),
     }
 )
+LEAVE: Final = Body({"lock": Field(_LINE, f"The header {AGENT_LOCK} of its registration", required=True)})
 _CONDITION: Final = Body(
     {
         "name": Field(_LINE, "A stable name for programs", required=True),

@@ -65,6 +65,13 @@ ROUTES: Final = (
         ),
     ),
     Route.of(
+        "agent_leave",
+        "/api/v1/agents/{name}/leave",
+        POST=Endpoint(
+            membership.leave, body=membership.LEAVE, responses={204: None}, permission="register", scope="each"
+        ),
+    ),
+    Route.of(
         "agent_checks",
         "/api/v1/agents/{name}/checks",
         POST=Endpoint(

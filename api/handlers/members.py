@@ -14,6 +14,7 @@ from discovery.base.access import host_tokens
 from discovery.base.config.addresses import HOST_NAME, PEER_RULE, WILDCARDS, listen_address, split_address
 from discovery.base.errors import NotApplied, NotFound
 from discovery.base.reserved_keys import core_keys
+from discovery.cluster.catalog import host_holds
 from discovery.cluster.registry import host_removal
 from discovery.cluster.store.tables import agent_records
 
@@ -43,7 +44,7 @@ async def update(call: Call) -> web.StreamResponse:
 
 
 async def remove(call: Call) -> web.StreamResponse:
-    """Remove a member, and revoke the token of its host. A leader transfers its leadership first."""
+    """Remove a member, revoke its host's token and end its holds. A leader transfers its leadership first."""
     registry, id = call.registry, requests.label("id", call.parameters["id"])
     token = host_tokens.of_node(id)
     has_joined = host_removal.has_joined(call.store, token)
@@ -52,9 +53,10 @@ async def remove(call: Call) -> web.StreamResponse:
     except NotFound:
         if not has_joined or _is_edge(call, id):
             raise
-    if has_joined and id != registry.node_id:  # the leader does not revoke it on a repeat
+    if has_joined and id != registry.node_id:  # the leader does none of this on a repeat
         await registry.barrier()
         await host_removal.revoke(registry, token, call.actor)
+        await host_holds.end(registry, id, call.actor)
     revoked = {host_removal.REVOKED: token} if has_joined else {}
     return call.responses.build(204, None, JSON, ALREADY_VISIBLE | revoked)
 

@@ -1,6 +1,7 @@
 """Authorize a join. The routes are open to the general authorizer, because no ordinary rule may imply a join."""
 
 import time
+from collections.abc import Callable
 from typing import Protocol, cast
 
 from discovery.api.auth import Authorizer, request_token
@@ -21,6 +22,7 @@ class JoinApp(Protocol):
     authorizer: Authorizer | None
     anonymous: str
     link: object
+    failed_s: Callable[[str], float]
 
 
 def app_of(call: Call) -> JoinApp:

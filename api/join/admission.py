@@ -4,15 +4,48 @@ from collections.abc import Sequence
 from typing import Final
 
 from discovery.base import limits
+from discovery.base.access import token_lifecycle
 from discovery.base.access.host_tokens import is_host_token
 from discovery.base.config.addresses import is_loopback
 from discovery.base.errors import Conflict
 from discovery.base.model import Token
+from discovery.base.reserved_keys.agents import SILENCE_FOR_JOIN_S, STILL_ALIVE, TAKEN_NAME
+from discovery.base.reserved_keys.catalog_records import NodeRecord
 from discovery.cluster.raft.protocol.addresses import same_address
 from discovery.cluster.raft.protocol.status import MemberStatus
 
 UNREACHABLE_LEARNERS_MAX: Final = 2
 RESERVED_TOKENS: Final = 100  # joins leave room for operators to create tokens
+
+
+def check_name(holder: NodeRecord, *, is_alive: bool, failed_s: float, is_claimed: bool) -> None:
+    """Check that a host may have the name of an edge. Raises Conflict.
+
+    Args:
+        is_claimed: the host is that edge, or the operator has said that it replaces it.
+    """
+    id = holder.name
+    if is_alive:
+        raise Conflict(
+            f"an edge with the ID {id} is running at {holder.address}: choose another --id, or, if this host replaces "
+            f"it, stop it and join with --replace, or first run `discovery members remove {id}` on a node",
+            (TAKEN_NAME, STILL_ALIVE),
+        )
+    if failed_s < SILENCE_FOR_JOIN_S and not is_claimed:
+        raise Conflict(
+            f"the edge {id} at {holder.address} may only be rebooting, so it keeps its name for "
+            f"{SILENCE_FOR_JOIN_S / 60:g} minutes: choose another --id, or, if this host replaces it, join with "
+            f"--replace, or first run `discovery members remove {id}` on a node",
+            (TAKEN_NAME,),
+        )
+
+
+def token_to_evict(tokens: Sequence[Token], now_ms: float) -> Token | None:
+    """Return the token of the host that has been away the longest, if a join needs its room."""
+    valid = [token for token in tokens if not token_lifecycle.is_expired(token, now_ms)]
+    if len(valid) < limits.TOKENS_MAX - RESERVED_TOKENS:
+        return None
+    return min(filter(token_lifecycle.is_parked, valid), key=lambda token: token.expires_ms, default=None)
 
 
 def check_token(name: str, tokens: Sequence[Token], now_ms: float) -> None:
@@ -42,7 +75,8 @@ def check_node(id: str, raft: str, members: Sequence[MemberStatus], *, may_be_me
         if not ((is_same or not own.alive) if own.role == "learner" else (is_same and may_be_member)):
             raise Conflict(
                 f"{id} is already a member, at {own.raft}: choose another --id, or, if this host replaces it, "
-                f"run `discovery members remove {id}` on a node and join again"
+                f"stop it and join with --replace, or first run `discovery members remove {id}` on a node",
+                (TAKEN_NAME, STILL_ALIVE),
             )
     for other in others:
         if same_address(other.raft_mismatch or other.raft, raft):

@@ -1,4 +1,4 @@
-"""Handlers for ``/api/v1/join``. Only ``member`` changes the membership, and every request can be repeated."""
+"""Handlers for ``/api/v1/join``. Only ``member`` adds a member, and every request can be repeated."""
 
 import asyncio
 import contextlib
@@ -17,7 +17,7 @@ from discovery.api.request.router import Endpoint, Route
 from discovery.api.request.token_access import TokenAccess
 from discovery.api.schema import codec, requests
 from discovery.api.schema.responses.join import Certificates, EdgeGrant, Grant, JoinedMember, MemberAddresses
-from discovery.api.schema.types import TEXT, Body, Field
+from discovery.api.schema.types import FLAG, TEXT, Body, Field
 from discovery.base.access import host_tokens, token_lifecycle, trust
 from discovery.base.command import DropToken, PutToken
 from discovery.base.config.addresses import split_address
@@ -26,12 +26,16 @@ from discovery.base.errors import Conflict, NotFound, Unavailable
 from discovery.cluster.catalog import agent_membership
 from discovery.cluster.raft.protocol.addresses import same_address
 from discovery.cluster.raft.protocol.status import MemberStatus
-from discovery.cluster.registry import audit
+from discovery.cluster.registry import audit, host_removal
 
+_REPLACE: Final = Field(FLAG, "Remove the host that has this ID, if it does not run")
+NODE: Final = Body({**members.ADD.fields, "replace": _REPLACE})
 EDGE: Final = Body(
     {
         "id": Field(requests.LABEL, "The ID of the edge", required=True),
         "token": Field(TEXT, "The token of an edge that has joined. It gets the join token's rules for containers"),
+        "agent_id": Field(TEXT, "The UUID of an edge that has joined, but has no valid token"),
+        "replace": _REPLACE,
     }
 )
 PROBE_TIMEOUT_S: Final = 3.0
@@ -64,9 +68,8 @@ async def join_node(call: Call) -> web.StreamResponse:
     """Give a new node the CA key, the cluster secret and the settings. Needs a join token for nodes."""
     authority = await access.authorize(call, "node")
     authority.refuse_during_rotation()
-    id, raft, _ = _node_fields(call)
-    admission.check_node(id, raft, call.registry.status().members, may_be_member=False)
-    _refuse_live_edge(call, id)
+    id, raft, _ = _node_fields(call, NODE)
+    await _make_way_for_node(call, id, raft, may_replace=NODE.read(call.body).get("replace", False))
     public, secret, key = authority.certificates(), authority.secret(), await asyncio.to_thread(authority.read_key)
     links = "".join(trust.certificates(public.chain)[1:])
     await audit.note(call.registry, call.actor, "cluster", "exported", "ca", f"the CA key, to the node {id} at {raft}")
@@ -81,11 +84,11 @@ async def join_node(call: Call) -> web.StreamResponse:
 async def add_member(call: Call) -> web.StreamResponse:
     """Add a running node as a learner, and return its role. Needs a join token for nodes."""
     authority = await access.authorize(call, "node")
-    id, raft, http = _node_fields(call)
+    id, raft, http = _node_fields(call, members.ADD)
     own = admission.check_node(id, raft, call.registry.status().members, may_be_member=True)
     if own is None:
         authority.refuse_during_rotation()
-        _refuse_live_edge(call, id)
+        await _take_name(call, id, may_replace=False)
     if own is not None and own.role != "learner" and own.alive:
         return call.json_response(JoinedMember(id, "voter"), UNCACHED_WRITE)
     if own is None or not same_address(own.raft, raft):
@@ -115,16 +118,26 @@ async def join_edge(call: Call) -> web.StreamResponse:
     ca, name = authority.certificates().trusted, host_tokens.of_edge(id)
     assert isinstance(call.access, TokenAccess)
     rules = (*host_tokens.EDGE_RULES, *host_tokens.container_rules(call.access.token.rules))
-    admission.check_token(name, list(call.store.tokens()), time.time() * 1000)
+    await _make_room_for_token(call, name)
     if _is_secret_of(call, text, name):
         await change_token(call, name, lambda token, _: msgspec.structs.replace(token, rules=rules))
     else:
-        _refuse_live_edge(call, id)
+        await _take_name(call, id, may_replace=fields.get("replace", False), agent_id=fields.get("agent_id", ""))
+        if host_removal.is_parked(call.store, id):  # the workloads of the host that has left must not come back
+            await host_removal.revoke_logins(call.registry, id, call.actor)
         text, token = tokens.generate(name, rules)
         if call.store.token(name) is not None:
             await call.registry.write(DropToken(name), actor=call.actor)
         await call.registry.write(PutToken(token), actor=call.actor)
     return call.json_response(EdgeGrant(*_settings(call, id, ca), text, name), UNCACHED_WRITE)
+
+
+async def _make_room_for_token(call: Call, name: str) -> None:
+    """Check that an edge may get a token. Hosts that have left must not keep new ones out. Raises Conflict."""
+    now_ms = time.time() * 1000
+    if call.store.token(name) is None and (oldest := admission.token_to_evict(call.store.tokens(), now_ms)):
+        await call.registry.write(DropToken(oldest.name), actor=call.actor)
+    admission.check_token(name, call.store.tokens(), now_ms)
 
 
 def _is_secret_of(call: Call, text: str, name: str) -> bool:
@@ -134,8 +147,8 @@ def _is_secret_of(call: Call, text: str, name: str) -> bool:
     return token_lifecycle.name_of(secret.name) == name
 
 
-def _node_fields(call: Call) -> tuple[str, str, str]:
-    fields = members.ADD.read(call.body)
+def _node_fields(call: Call, body: Body) -> tuple[str, str, str]:
+    fields = body.read(call.body)
     http = fields.get("http", "")
     if not http.startswith("https://"):
         codec.reject("http", "must be the https:// URL of the node", http)
@@ -150,13 +163,35 @@ def _is_stale_learner(id: str, raft: str, current: Sequence[MemberStatus]) -> bo
     )
 
 
-def _refuse_live_edge(call: Call, id: str) -> None:
-    if not agent_membership.is_alive(call.store, id):
+async def _make_way_for_node(call: Call, id: str, raft: str, *, may_replace: bool) -> None:
+    """Check a new node, and remove the host that it replaces. Time alone never removes a voter. Raises Conflict."""
+    current = call.registry.status().members
+    own = next((member for member in current if member.id == id), None)
+    is_down = own is not None and not own.alive and not agent_membership.is_alive(call.store, id)
+    is_replaced = may_replace and is_down
+    remaining = [member for member in current if member is not own] if is_replaced else current
+    admission.check_node(id, raft, remaining, may_be_member=False)
+    if is_replaced:
+        with contextlib.suppress(NotFound):
+            await call.registry.consensus().admin.remove(id, actor=call.actor)
+    await _take_name(call, id, may_replace=may_replace)
+
+
+async def _take_name(call: Call, id: str, *, may_replace: bool, agent_id: str = "") -> None:
+    """Remove the edge that has a name, unless the request comes from its own host. Raises Conflict."""
+    holder = agent_membership.find(call.store, id)
+    if holder is None or holder.role != "edge":
         return
-    if any(agent.name == id and agent.role == "edge" for agent in agent_membership.all_agents(call.store)):
-        raise Conflict(
-            f"an edge with the ID {id} is running: choose another --id, or stop that edge and join again in 15 seconds"
-        )
+    is_itself = bool(agent_id) and agent_id == holder.id
+    admission.check_name(
+        holder,
+        is_alive=agent_membership.is_alive(call.store, id),
+        failed_s=access.app_of(call).failed_s(id),
+        is_claimed=is_itself or may_replace,
+    )
+    if not is_itself:
+        with contextlib.suppress(NotFound):
+            await agent_membership.remove(call.registry, id, call.actor)
 
 
 async def _require_listener(call: Call, raft: str) -> None:
@@ -196,7 +231,7 @@ ROUTES: Final = (
         "/api/v1/join/ca",
         GET=Endpoint(certificates, responses={200: Certificates}, permission="open"),
     ),
-    _post("node", join_node, members.ADD, NodeGrant),
+    _post("node", join_node, NODE, NodeGrant),
     _post("member", add_member, members.ADD, JoinedMember),
     _post("edge", join_edge, EDGE, EdgeGrant),
 )

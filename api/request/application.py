@@ -80,6 +80,7 @@ class Application[CallT](Protocol):
     agent: AgentInfo
     agents: AgentDirectory
     reload: Callable[[], Awaitable[None]] | None
+    leave: Callable[[str], Awaitable[None]] | None
     definition_errors: Callable[[], int]
     backups: int
     restoring: bool

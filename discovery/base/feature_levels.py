@@ -114,6 +114,8 @@ ACTIVE_HOSTS: Final = 16
 """A service can have one active host, and a Compose project belongs to one host or is shared. A restore keeps both."""
 NAMED_EVENTS: Final = 16
 """The events of a container have its name and its address."""
+EPHEMERAL_EDGES: Final = 17
+"""The record of an edge says whether it is ephemeral, and an edge can leave."""
 FLOOR: Final = 16
 """The level of the previous release. A peer below it is refused, and a leader raises the cluster to it at once."""
 LEVEL: Final = 17

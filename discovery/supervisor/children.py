@@ -45,6 +45,7 @@ class Children:
         read_at: when the last reload began to read the configuration, by the monotonic clock.
         reload_error: why the last reload has failed; empty if it has not. A restarted node process learns it too.
         upgrade_error: why the successors have failed to load; empty if they have not.
+        is_stopping: whether the daemon is stopping, so that no process follows the current node process.
         control: the channel to the node process, if it is open.
         udp_keeper: keeps the UDP port open if the only worker dies. With more workers, the others take its queries.
 
@@ -71,6 +72,7 @@ class Children:
         self.reload_error = ""
         self.read_at = 0.0
         self.upgrade_error = ""
+        self.is_stopping = False
         self.control: Channel | None = None
         self.udp_keeper: Final = Keeper()
 
@@ -256,6 +258,7 @@ class Children:
             "reload_error": self.reload_error or None,
             "upgrade_error": self.upgrade_error or None,
             "records": records,
+            "is_stopping": self.is_stopping or None,
         }
         present = {name: value for name, value in news.items() if value is not None}
         self.control.send({"workers": running, "children": statuses, **present})

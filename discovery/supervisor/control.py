@@ -10,6 +10,7 @@ To the node:
   ``"read_at"`` is the monotonic time at which the reading began.
   If the configuration is invalid, ``"reload_error"`` gives the reason, also in later messages until a reload succeeds.
 * After an upgrade has failed to load the new processes, every message has the reason in ``"upgrade_error"``.
+* Once the whole daemon is stopping, every message has ``"is_stopping": true``. It precedes the node's SIGTERM.
 * After a hosts or zone file has changed, the same with ``"records"``: the DNS settings, which name the new snapshot.
 
 From the node:
@@ -18,6 +19,7 @@ From the node:
   answers from the stored state.
 * ``{"serving": [pid, …]}``: the workers that are serving on the DNS port.
 * ``{"reread": "…"}``: the hosts or zone files have changed and settled. The value is the digest of their versions.
+* ``{"left": true}``: the host leaves its cluster, so the SIGTERM that follows is meant to last.
 * ``{"fatal": {"exit": 1 | 2, "text": "…"}}`` before it exits for a reason that a restart cannot fix.
 """
 

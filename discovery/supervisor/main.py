@@ -45,6 +45,7 @@ START_WAIT_S: Final = 10.0  # how long a node that cannot serve DNS may hold up 
 DRAIN_TIMEOUT_S: Final = 20.0  # for the leadership transfer and requests in flight
 HELPER_STOP_S: Final = 8.0  # at shutdown, the node serves a container tracker that adopts or renews leases this long
 STOP_TIMEOUT_S: Final = 3.0  # for workers, and after a second signal
+LEFT_EXIT_CODE: Final = 3  # the units restart the daemon after any other exit, and an edge would then join again
 FORCE_STOP_AFTER_S: Final = 0.3  # a terminal and a process manager may both forward the same Ctrl-C
 
 
@@ -80,7 +81,8 @@ def run(startup: Startup) -> int:
     """Run a node or an edge until it is stopped.
 
     Returns:
-        The exit code: 0 after SIGTERM or SIGINT, 1 after a fatal error, 2 for a configuration error.
+        The exit code: 0 after SIGTERM or SIGINT, 1 after a fatal error, 2 for a configuration error. Under a service
+        manager, :data:`LEFT_EXIT_CODE` after a client has made the host leave.
     """
     config = startup.config
     handover = startup.handover
@@ -280,6 +282,8 @@ class Supervisor:
         self._children.cancel_successors()
         for child in self._children.all():
             child.due = None
+        self._children.is_stopping = True
+        self._children.notify_node()
         for helper in self._children.helpers:
             helper.signal(signal.SIGTERM)
         self._stop_node_at = time.monotonic() + HELPER_STOP_S
@@ -547,6 +551,8 @@ class Supervisor:
                 self._announce_ready()
         if "reread" in message and self._launcher.versions:
             self._reread = Reread(tuple(self._launcher.versions), message["reread"])
+        if message.get("left") and self._notifier.has_manager:
+            self._exit_code = LEFT_EXIT_CODE
         if "fatal" in message and self._phase == "running":
             self._fail(message["fatal"]["exit"], message["fatal"]["text"])
 

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from discovery.cli.setup import runners
+from discovery.supervisor.main import LEFT_EXIT_CODE
 from harness.cluster.dns_query import query_dns
 from harness.cluster.nodes import request
 from harness.cluster.systemd import ROOT, UNITS, Systemd, running_systemd
@@ -96,11 +97,11 @@ def test_reload_checks_the_file_that_init_or_join_chose(role: list[str]) -> None
     ]
 
 
-def test_node_unit_restarts_after_any_exit_code() -> None:
+def test_node_unit_restarts_unless_its_host_has_left() -> None:
     """Exit code 2 includes an address that is not up yet after a boot, and a port that is briefly in use."""
     values = settings("discovery")
     assert values["Restart"] == ["always"]
-    assert "RestartPreventExitStatus" not in values
+    assert values["RestartPreventExitStatus"] == [str(LEFT_EXIT_CODE)]
 
 
 @pytest.mark.system

@@ -23,6 +23,7 @@ class AgentView(msgspec.Struct):
         in_maintenance: an operator has put its host into maintenance.
         suspect: its host does not respond, so its instances get no traffic while others can take it.
         awaited: it is an edge that counts as alive only because of a backup, and no running node has heard from it.
+        ephemeral: it is an edge that leaves when it stops, and is removed soon after it has failed.
         network: that of its host; null if it reports none. Fields that are empty or false are omitted.
     """
 
@@ -45,6 +46,7 @@ class AgentView(msgspec.Struct):
     in_maintenance: bool
     suspect: bool
     awaited: bool
+    ephemeral: bool = False
 
 
 class Agents(msgspec.Struct):

@@ -253,6 +253,8 @@ OPTIONS: Final[tuple[Option, ...]] = (
     Option("edge.accept_history", "text", EDGE, "ID",
            "History id of an unrelated cluster to follow, discarding this edge's state. The edge logs the id",
            short="accept_history"),
+    Option("edge.ephemeral", "boolean", EDGE, "",
+           "Leave the cluster when the daemon stops, and be removed two minutes after a failure", short="ephemeral"),
     Option("raft.listen", "text", CLUSTER, "IP:PORT", "Address for Raft connections from peers", short="raft"),
     Option("raft.advertise", "text", CLUSTER, "HOST:PORT", "Raft address that peers connect to",
            default_note="the listen address"),
@@ -382,12 +384,13 @@ class Xds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     listen: tuple[str, ...] = ()
 
 
-class Edge(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class Edge(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """Section ``[edge]``, used only by ``discovery edge``."""
 
     follow: tuple[str, ...] = ()
     token_file: str = ""
     accept_history: str = ""
+    ephemeral: bool = False
 
 
 class Raft(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -31,6 +31,11 @@ TAKEN_NAME: Final = FieldError("name", "must not be that of another agent")
 """Is among the errors of a refusal for that reason."""
 COPIED_ID: Final = FieldError("id", "must not be that of another agent")
 """Is among them too if the refused edge is a copy."""
+STILL_ALIVE: Final = FieldError("replace", "must not displace a host that runs")
+"""Is among them too if a join may succeed once the lease of the name's holder has expired."""
+SILENCE_FOR_JOIN_S: Final = 15 * 60.0
+"""After a failure this long, another host may join with an edge's name without ``--replace``."""
+LEAVE_NEEDS_UPGRADE: Final = "an edge can leave once all nodes are upgraded; until then, use `discovery members remove`"
 DUPLICATE_REMEDY: Final = (
     "stop the second one. If it is a copy of a disk, empty its configuration and data directories and run `discovery "
     "join` there (docs/deploy/hosts.md#vm-images). A host that has not joined only needs another --id"
@@ -67,6 +72,7 @@ class AgentInfo(msgspec.Struct, frozen=True, omit_defaults=True):
         lock: identifies an edge's data directory during one boot. Only one process can lock that directory, so an equal
             value proves a restart. Empty for a node, and for an edge that sends none.
         network: that of its host.
+        ephemeral: it is an edge that leaves when it stops, and is removed soon after it has failed.
     """
 
     name: str
@@ -83,6 +89,7 @@ class AgentInfo(msgspec.Struct, frozen=True, omit_defaults=True):
     ca: str = ""
     lock: str = ""
     network: HostNetwork | None = None
+    ephemeral: bool = False
 
     @property
     def position(self) -> Position:

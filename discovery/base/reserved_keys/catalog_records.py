@@ -41,7 +41,7 @@ class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         left: the agent was removed. Its node lasts as long as it has services of remote clients.
         external: ``catalog/register`` created it at feature level 8.
         locality: in Consul's JSON form.
-        record, boot, ca, lock, network: as in :class:`discovery.base.reserved_keys.agents.AgentInfo`.
+        record, boot, ca, lock, network, ephemeral: as in :class:`discovery.base.reserved_keys.agents.AgentInfo`.
         create, modify: the revisions of the key, filled in by :func:`read`.
     """
 
@@ -61,6 +61,7 @@ class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     ca: str = ""
     lock: str = ""
     network: HostNetwork | None = None
+    ephemeral: bool = False
     create: int = 1
     modify: int = 1
 

@@ -347,6 +347,12 @@ def _restored_tokens(client: Client, node: str) -> list[str]:
 @click.command(cls=Command, epilog=JOIN_EPILOG, option_sections={**CONTAINER_SECTION, **CONNECTION_SECTION})
 @click.argument("token", required=False)
 @click.option("--edge", is_flag=True, help="Join as an edge, which does not vote")
+@click.option(
+    "--ephemeral",
+    is_flag=True,
+    help="Make an edge leave the cluster when it stops, and be removed two minutes after a failure",
+)
+@click.option("--replace", is_flag=True, help="Remove the stopped node or edge that has this host's name")
 @click.option("--token-file", metavar="FILE", help="File with the join token; - is stdin")
 @_host_options
 def join(token: str | None, edge: bool, token_file: str | None, as_json: bool, **flags: Any) -> None:
@@ -370,6 +376,8 @@ def join(token: str | None, edge: bool, token_file: str | None, as_json: bool, *
     if parsed.role == "node" and edge:
         hint = "omit --edge, or run `discovery tokens join --edge` on a node for an edge's token"
         output.fail("this join token is for a node, not for an edge", code=2, hint=hint)
+    if flags["ephemeral"] and not edge:
+        raise click.UsageError("--ephemeral needs --edge, because the quorum depends on each node")
     if edge and (flags["raft_port"] or flags["dns_names"]):
         raise click.UsageError("--raft-port and --dns-name do not apply to an edge")
     if edge and (flags["containers"] or _asks_for_network(flags)) and not parsed.containers:

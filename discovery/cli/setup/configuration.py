@@ -111,10 +111,21 @@ def for_node(host: HostIdentity, cluster: Cluster, layout: Layout) -> str:
     return _document(host, cluster, layout, sections)
 
 
-def for_edge(host: HostIdentity, cluster: Cluster, layout: Layout, address: str, follow: Sequence[str]) -> str:
+def for_edge(
+    host: HostIdentity,
+    cluster: Cluster,
+    layout: Layout,
+    address: str,
+    follow: Sequence[str],
+    *,
+    is_ephemeral: bool = False,
+) -> str:
     """Return an edge's configuration. Unless ``address`` is an IP address, the edge finds its own at each start."""
+    edge: dict[str, Value] = {"follow": list(follow), "token_file": str(layout.edge_token)}
+    if is_ephemeral:
+        edge["ephemeral"] = True
     sections: dict[str, Mapping[str, Value]] = {
-        "edge": {"follow": list(follow), "token_file": str(layout.edge_token)},
+        "edge": edge,
         "agent": _agent(host, address),
         "http": {"listen": _listen(host, host.http_port, is_edge=True)},
         "dns": {"listen": _listen(host, host.dns_port, is_edge=True), **_ttls(cluster)},

@@ -18,3 +18,11 @@ class SetupError(Exception):
 
 class Refused(SetupError):
     """The cluster refused a request, so the request had no effect."""
+
+
+class NameTaken(Refused):
+    """Another host has the name. If that ``is_alive``, it may only be that its lease has yet to expire."""
+
+    def __init__(self, message: str, *, is_alive: bool) -> None:
+        super().__init__(message)
+        self.is_alive = is_alive

@@ -22,19 +22,22 @@ from discovery.base.access.join_token import JoinToken
 from discovery.base.credentials import client_tls
 from discovery.base.credentials.node_only import refuse_services
 from discovery.base.errors import InvalidInput
+from discovery.base.reserved_keys import agents
 from discovery.base.retry import server_list
 from discovery.base.system import threads
 from discovery.base.text import printable
 from discovery.cli.common import output
 from discovery.cli.setup import join_tokens
 from discovery.cli.setup.configuration import Cluster
-from discovery.cli.setup.errors import FIREWALL_HINT, Refused, SetupError
+from discovery.cli.setup.errors import FIREWALL_HINT, NameTaken, Refused, SetupError
 from discovery.client.http import API, Client, Response, Unreachable
 from discovery.client.problem import format_problem
 
 CA_TIMEOUT_S: Final = 5.0
 REACH_TIMEOUT_S: Final = 2.0
 CA_BYTES_MAX: Final = 262_144
+LEASE_WAIT_S: Final = agents.TTL_MS / 1000 + 3  # a host that has just stopped counts as running for its TTL
+LEASE_POLL_S: Final = 1.0
 
 
 def trusting(ca: str) -> ssl.SSLContext:
@@ -149,6 +152,15 @@ def _decode[Body](response: Response, type: type[Body]) -> Body:
         return msgspec.json.decode(response.body, type=type)
 
 
+def _faults(response: Response) -> set[str]:
+    """Return the fields that an error names."""
+    try:
+        errors = msgspec.json.decode(response.body, type=ProblemView).errors
+    except ValueError:
+        return set()
+    return {fault.field for fault in errors or ()}
+
+
 class Remote:
     """The cluster that a join token names.
 
@@ -165,16 +177,36 @@ class Remote:
         if first and first == token.external:  # this host reaches no member
             self._servers = [first]
 
-    def enroll_node(self, id: str, raft: str, url: str) -> Cluster:
-        """Return the cluster's settings and the credentials for a node. The membership does not change."""
-        return self._enroll({"id": id, "raft": raft, "http": url})
+    def enroll_node(self, id: str, raft: str, url: str, *, replace: bool = False) -> Cluster:
+        """Return the cluster's settings and the credentials for a node. Only ``replace`` changes the membership."""
+        return self._enroll({"id": id, "raft": raft, "http": url}, {"replace": True} if replace else {})
 
-    def enroll_edge(self, id: str, own_token: str | None = None) -> Cluster:
-        """Return the cluster's settings and a token for an edge. A running edge passes its token, and keeps it."""
-        return self._enroll({"id": id} if own_token is None else {"id": id, "token": own_token})
+    def enroll_edge(
+        self, id: str, own_token: str | None = None, *, replace: bool = False, agent_id: str = ""
+    ) -> Cluster:
+        """Return the cluster's settings and a token for an edge.
 
-    def _enroll(self, body: Mapping[str, str]) -> Cluster:
-        return _decode(self._post(self._token.role, body), Cluster)
+        A running edge passes its token, and keeps it. Without a valid one, its ``agent_id`` shows that it is itself.
+        """
+        body = {"id": id} if own_token is None else {"id": id, "token": own_token}
+        claim = {name: value for name, value in (("replace", replace), ("agent_id", agent_id)) if value}
+        return self._enroll(body, claim)
+
+    def _enroll(self, body: Mapping[str, object], claim: Mapping[str, object]) -> Cluster:
+        """Join, and add the ``claim`` to the name only if that is taken. The previous release refuses those fields."""
+        try:
+            return _decode(self._post(self._token.role, body), Cluster)
+        except NameTaken:
+            if not claim:
+                raise
+        deadline = time.monotonic() + (LEASE_WAIT_S if "replace" in claim else 0)
+        while True:
+            try:
+                return _decode(self._post(self._token.role, {**body, **claim}), Cluster)
+            except NameTaken as error:
+                if not error.is_alive or time.monotonic() >= deadline:
+                    raise
+            time.sleep(LEASE_POLL_S)
 
     def add_member(self, id: str, raft: str, url: str) -> str:
         """Add a running node as a learner unless it is a member, and return its role."""
@@ -194,7 +226,7 @@ class Remote:
         """Return the response to a GET that needs a valid token, but no particular rule."""
         return _decode(self._send("GET", f"{API}{route}"), type)
 
-    def _post(self, route: str, body: Mapping[str, str]) -> Response:
+    def _post(self, route: str, body: Mapping[str, object]) -> Response:
         return self._send("POST", f"{API}join/{route}", json.dumps(body).encode())
 
     def _send(self, method: str, path: str, body: bytes | None = None) -> Response:
@@ -209,6 +241,9 @@ class Remote:
             raise self._invalid_token()
         if response.status >= HTTPStatus.INTERNAL_SERVER_ERROR:
             raise SetupError(format_problem(response), "run `discovery status` on a node, then this command again")
+        faults = _faults(response)
+        if response.status == HTTPStatus.CONFLICT and agents.TAKEN_NAME.field in faults:
+            raise NameTaken(format_problem(response).partition("\n")[0], is_alive=agents.STILL_ALIVE.field in faults)
         raise Refused(format_problem(response))
 
     def _invalid_token(self) -> Refused:

@@ -19,7 +19,6 @@ from discovery.base.access.join_token import JoinToken
 from discovery.base.config import cluster_secret
 from discovery.base.config.schema import Config
 from discovery.base.errors import InvalidInput
-from discovery.base.reserved_keys import agents
 from discovery.base.system import atomic_file, user_files
 from discovery.cli.common import output
 from discovery.cli.common.progress import Progress
@@ -33,15 +32,14 @@ from discovery.client import known_cluster
 from discovery.client.http import Client, Unreachable
 from discovery.cluster.registry import lost_data
 from discovery.cluster.store.apply import restore
-from discovery.daemon.edge import removal
+from discovery.daemon.edge import agent, removal
 from discovery.daemon.node import keyrings
 from discovery.security import ca
 
 CONNECT_S: Final = 5.0  # the time that an edge gets to find a node by itself
-REFUSED_S: Final = agents.TTL_MS / 1000 + 3  # the cluster refuses an ID until its lease has expired
 
 
-def repair_edge(daemon: LocalDaemon, token: JoinToken, ca: str, progress: Progress) -> LocalDaemon:
+def repair_edge(daemon: LocalDaemon, token: JoinToken, ca: str, progress: Progress, *, replace: bool) -> LocalDaemon:
     """Enroll a running edge again unless it works, and return it. An edge that works needs no valid join token."""
     if daemon.wait(daemon.is_connected, CONNECT_S):
         return daemon
@@ -52,7 +50,7 @@ def repair_edge(daemon: LocalDaemon, token: JoinToken, ca: str, progress: Progre
         _, server = remote.fetch_pinned_ca(token)
     nodes = remote.Remote(token, ca, server)
     _check_would_follow(daemon, nodes)
-    cluster = _enroll_edge(daemon, nodes)
+    cluster = _enroll_edge(daemon, nodes, replace=replace)
     if cluster is None:
         return daemon
     rewrite(daemon.token_file, cluster.token + "\n")
@@ -91,7 +89,7 @@ def permit_containers(daemon: LocalDaemon, token: JoinToken, ca: str) -> None:
     """Give the token of a working edge the rules for containers that a join token has."""
     own = user_files.read_token(daemon.token_file)
     try:
-        granted = remote.Remote(token, ca).enroll_edge(daemon.config.id, own).token
+        granted = remote.Remote(token, ca).enroll_edge(daemon.config.id, own, agent_id=_agent_id(daemon)).token
     except Refused as error:
         if not daemon.config.containers.engines:
             raise
@@ -101,12 +99,13 @@ def permit_containers(daemon: LocalDaemon, token: JoinToken, ca: str) -> None:
         rewrite(daemon.token_file, granted + "\n")
 
 
-def readmit_edge(daemon: LocalDaemon, token: JoinToken) -> str | None:
+def readmit_edge(daemon: LocalDaemon, token: JoinToken, *, replace: bool) -> str | None:
     """Give a removed edge a token and the CAs, which may have been rotated since. Return the CA that ``token`` pins."""
     if not (daemon.layout.data_dir / removal.FILE).exists():
         return None
     _check_keeps_containers(daemon, token)
-    cluster = remote.Remote(token, *remote.fetch_pinned_ca(token)).enroll_edge(daemon.config.id)
+    nodes = remote.Remote(token, *remote.fetch_pinned_ca(token))
+    cluster = nodes.enroll_edge(daemon.config.id, replace=replace, agent_id=_agent_id(daemon))
     rewrite(daemon.token_file, cluster.token + "\n")
     return daemon.trust_again(token)
 
@@ -116,12 +115,20 @@ def _check_keeps_containers(daemon: LocalDaemon, token: JoinToken) -> None:
         raise SetupError("this edge registers containers, which this join token would not let it do", CONTAINERS_HINT)
 
 
-def _enroll_edge(daemon: LocalDaemon, nodes: remote.Remote) -> Cluster | None:
+def _agent_id(daemon: LocalDaemon) -> str:
+    """Return the ID with which the edge registers, or an empty string if it has none."""
+    try:
+        return user_files.read_text(daemon.layout.data_dir / agent.ID_FILE).strip()
+    except user_files.InvalidFile:
+        return ""
+
+
+def _enroll_edge(daemon: LocalDaemon, nodes: remote.Remote, *, replace: bool) -> Cluster | None:
     """Return the cluster's nodes and a new token, or ``None`` if the edge has connected meanwhile."""
-    deadline = time.monotonic() + min(REFUSED_S, daemon.timeout_s)
+    deadline = time.monotonic() + min(remote.LEASE_WAIT_S, daemon.timeout_s)
     while True:
         try:
-            return nodes.enroll_edge(daemon.config.id)
+            return nodes.enroll_edge(daemon.config.id, replace=replace, agent_id=_agent_id(daemon))
         except SetupError:
             if daemon.wait(daemon.is_connected, 1.0):
                 return None
@@ -147,12 +154,13 @@ def recognize_cluster(daemon: LocalDaemon, token: JoinToken) -> str | None:
     return pinned
 
 
-def repair_node(daemon: LocalDaemon, nodes: remote.Remote) -> LocalDaemon:
+def repair_node(daemon: LocalDaemon, nodes: remote.Remote, *, replace: bool) -> LocalDaemon:
     """Give a running node that does not vote the cluster's credentials, restart it if they are new, and return it."""
     layout = daemon.layout
     config = daemon.config
+    raft = config.raft.advertise or config.raft.listen
     try:
-        cluster = nodes.enroll_node(config.id, config.raft.advertise or config.raft.listen, config.http.advertise)
+        cluster = nodes.enroll_node(config.id, raft, config.http.advertise, replace=replace)
     except SetupError:  # a voter is refused and needs nothing; for any other node, adding it reports the cause
         return daemon
     journals = list(layout.tls_dir.glob("rotation-*.json"))

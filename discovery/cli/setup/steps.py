@@ -46,7 +46,7 @@ from discovery.cli.setup.configuration import Cluster, HostIdentity
 from discovery.cli.setup.errors import Refused, SetupError
 from discovery.cli.setup.firewall import check, traffic
 from discovery.cli.setup.layout import PRIVATE, PUBLIC, Layout, NewFiles, write
-from discovery.cli.setup.local import LocalDaemon
+from discovery.cli.setup.local import LocalDaemon, set_options
 from discovery.cli.setup.overlay import OverlayOptions
 from discovery.cluster.store.snapshot.backup import Header
 from discovery.daemon.node import bootstrap
@@ -78,6 +78,8 @@ class Options:
     ca: tuple[Path, ...] = ()
     engines: Sequence[str] = ()  # their URLs
     overlay: OverlayOptions | None = None
+    ephemeral: bool = False
+    replace: bool = False
 
 
 def init(options: Options, progress: Progress) -> LocalDaemon:
@@ -125,11 +127,11 @@ def join(options: Options, token: JoinToken, progress: Progress) -> LocalDaemon:
     if options.overlay:
         overlay.check_rules(nodes.read("whoami", Whoami).allow, options.overlay.environment or "")
     if is_edge:
-        cluster = nodes.enroll_edge(host.id)
+        cluster = nodes.enroll_edge(host.id, replace=options.replace)
     else:
         if options.overlay:
             overlay.check_new_node(nodes.read("agents", Agents), host.address)
-        cluster = nodes.enroll_node(host.id, host.raft, host.url)
+        cluster = nodes.enroll_node(host.id, host.raft, host.url, replace=options.replace)
         preflight.check_raft_ports(cluster.members)
     with _first_setup(options, host, cluster, is_edge, follow=remote.to_follow(token, server, cluster)) as daemon:
         _start(daemon, progress)
@@ -180,17 +182,19 @@ def _resume_join(options: Options, token: JoinToken, progress: Progress) -> tupl
     trusted = join_token.certificates(user_files.read_pem(ca_file))
     pinned = next((pem for pem in trusted if join_token.fingerprint(pem) == token.fingerprint), None)
     if daemon.is_edge:
-        pinned = pinned or daemon.trust_again(token) or repair.readmit_edge(daemon, token)
+        pinned = pinned or daemon.trust_again(token) or repair.readmit_edge(daemon, token, replace=options.replace)
     else:
         pinned = pinned or repair.recognize_cluster(daemon, token)
     if pinned is None:
         raise SetupError("this host belongs to another cluster than the join token", start_over(daemon.layout))
     _start(daemon, progress)
     if daemon.is_edge:
-        daemon = repair.repair_edge(daemon, token, pinned, progress)
+        daemon = repair.repair_edge(daemon, token, pinned, progress, replace=options.replace)
+        if options.ephemeral and not daemon.config.edge.ephemeral:
+            set_options(daemon.layout, {"edge.ephemeral": True})
     elif not daemon.votes():
         nodes = remote.Remote(token, pinned)
-        daemon = repair.repair_node(daemon, nodes)
+        daemon = repair.repair_node(daemon, nodes, replace=options.replace)
         try:
             with _blaming_the_firewall(daemon):
                 _wait_for_vote(daemon, nodes, progress)
@@ -261,7 +265,8 @@ def _first_setup(
         files.write(layout.client_ca, cluster.ca, PUBLIC)
         if is_edge:
             files.write(layout.edge_token, cluster.token + "\n", PRIVATE)
-            text = configuration.for_edge(host, cluster, layout, str(options.address or ""), follow)
+            address = str(options.address or "")
+            text = configuration.for_edge(host, cluster, layout, address, follow, is_ephemeral=options.ephemeral)
         else:
             write_certificates(files, layout, host, cluster)
             text = configuration.for_node(host, cluster, layout)

@@ -5,18 +5,18 @@ An agent is a node record with a role. It is alive while its liveness key exists
 
 import hashlib
 from collections.abc import Awaitable, Callable, Collection, Iterator
-from itertools import islice
 from typing import Final
 
 from msgspec.structs import replace
 
-from discovery.base import limits
+from discovery.base import feature_levels, limits
 from discovery.base.access import host_tokens
 from discovery.base.errors import Conflict, NotFound
 from discovery.base.reserved_keys import catalog_names, core_keys
 from discovery.base.reserved_keys.agents import (
     COPIED_ID,
     DUPLICATE_REMEDY,
+    LEAVE_NEEDS_UPGRADE,
     LIVENESS_CHECK,
     TAKEN_NAME,
     TTL_MS,
@@ -27,17 +27,14 @@ from discovery.base.reserved_keys.agents import (
 from discovery.base.reserved_keys.catalog_records import NodeRecord, encode, find_node
 from discovery.base.traffic import placement
 from discovery.base.validation import address_rules
-from discovery.cluster.catalog import node_plan
+from discovery.cluster.catalog import host_holds, node_plan
 from discovery.cluster.catalog.instance_plan import NODE_SERVICES_PER_PLAN
 from discovery.cluster.catalog.planner import CatalogPlan
 from discovery.cluster.catalog.writer import CatalogWriter
-from discovery.cluster.feed.frames import Sample
 from discovery.cluster.registry import host_removal
 from discovery.cluster.registry.served import ServedRegistry
 from discovery.cluster.store import Store
 
-REAP_AFTER_S: Final = 72 * 3600.0
-"""The same as Consul's ``reconnect_timeout``."""
 _LIVENESS_SUFFIX: Final = f"/{LIVENESS_CHECK}"
 
 
@@ -204,6 +201,7 @@ async def register(
         boot=agent.boot,
         ca=agent.ca,
         lock=agent.lock,
+        ephemeral=agent.ephemeral and registry.level >= feature_levels.EPHEMERAL_EDGES,
     )
     await registry.barrier()
     members = {member.id for member in registry.status().members}
@@ -219,24 +217,51 @@ async def register(
         gone = holder
     while not await CatalogWriter(registry, actor).run(lambda catalog: plan_registration(catalog, node, members, gone)):
         pass
+    if holder is None and node.role == "edge":
+        await host_removal.unpark(registry, node.name, actor)
     return _digest(encode(node))
 
 
 # Removal
 
 
-def plan_removal(catalog: CatalogPlan, name: str) -> None:
-    """Plan the removal of a failed agent with its local services. Raises NotFound or Conflict."""
+def require_failed(catalog: CatalogPlan, name: str) -> None:
+    """Make a plan depend on an agent that has failed. Raises NotFound or Conflict."""
     node = catalog.node(name)
     if node is None or not node.role:
         raise NotFound(f"there is no agent named {name}")
     if catalog.plan.key(liveness_key(name)) is not None:
         raise Conflict(f"agent {name} is alive: stop it, wait {TTL_MS // 1000} s until it has failed, and try again")
-    node_plan.remove_agent(catalog, name)
+
+
+async def _retire(
+    registry: ServedRegistry, name: str, actor: str, require: Callable[[CatalogPlan, str], None], *, is_planned: bool
+) -> None:
+    """Remove an agent's local services, the holds of its host, and the agent. Every removal takes this way.
+
+    The services go first, so that the end of a hold gives them no traffic. The agent goes last, so that whoever
+    repeats an interrupted removal still finds it.
+
+    Args:
+        require: raises if the agent must stay.
+        is_planned: the services do not count as lost.
+    """
+
+    def remove_services(catalog: CatalogPlan) -> None:
+        require(catalog, name)
+        node_plan.remove_local_services(catalog, name, is_planned or None)
+
+    def remove_agent(catalog: CatalogPlan) -> None:
+        require(catalog, name)
+        node_plan.remove_agent(catalog, name)
+
+    await CatalogWriter(registry, actor).request(remove_services)
+    await host_holds.end(registry, name, actor)
+    await CatalogWriter(registry, actor).request(remove_agent)
 
 
 async def remove(registry: ServedRegistry, name: str, actor: str, *, even_if_alive: bool = False) -> str:
-    """Remove an agent with its local services, and revoke the token that it received when it joined.
+    """Remove an agent with its local services and its host's holds, and revoke the token from its join.
 
     The token goes first, so that the agent cannot register again. It is also revoked if the agent was already reaped.
 
@@ -253,62 +278,64 @@ async def remove(registry: ServedRegistry, name: str, actor: str, *, even_if_ali
     agent, token = find(registry.store, name), host_tokens.of_edge(name)
     is_node = agent is not None and agent.role == "node"
     has_joined = host_removal.has_joined(registry.store, token)
+    if is_node and registry.is_member(name):  # its host stays in the cluster, and so keeps its holds
+        await remove_record(registry, name, actor)
+        return ""
     if is_node or not has_joined or (is_alive(registry.store, name) and not even_if_alive):
-        await CatalogWriter(registry, actor).request(lambda catalog: plan_removal(catalog, name))
+        await _retire(registry, name, actor, require_failed, is_planned=False)
         await host_removal.revoke_logins(registry, name, actor)
         return ""
     await host_removal.revoke(registry, token, actor)
     await host_removal.revoke_logins(registry, name, actor)
-    if agent is not None:
-        await CatalogWriter(registry, actor).request(lambda catalog: node_plan.remove_agent(catalog, name))
+    if agent is None:
+        await host_holds.end(registry, name, actor)
+    else:
+        await _retire(registry, name, actor, lambda catalog, name: None, is_planned=False)
     return token
 
 
-class FailedAgents:
-    """The failed agents, as one node has observed them. :class:`.check_reaper.CheckReaper` removes those that are due.
+async def remove_record(registry: ServedRegistry, name: str, actor: str) -> None:
+    """Remove a failed agent with its local services, although its host is not gone. Raises as :func:`remove`."""
 
-    Every node tracks since when an agent has failed, so that elections do not restart the three days. A node's own
-    restart does, which can delay a removal but never causes an early one. ``now`` is in monotonic seconds.
+    def remove_agent(catalog: CatalogPlan) -> None:
+        require_failed(catalog, name)
+        node_plan.remove_agent(catalog, name)
+
+    await CatalogWriter(registry, actor).request(remove_agent)
+    await host_removal.revoke_logins(registry, name, actor)
+
+
+async def reap(registry: ServedRegistry, name: str, actor: str) -> None:
+    """Remove an agent that has been silent for too long. It keeps its token. Raises as :func:`remove`."""
+    agent = find(registry.store, name)
+    if agent is not None and agent.ephemeral:
+        await host_removal.park(registry, name, actor)  # if it is back by now, its next heartbeat undoes this
+        await _retire(registry, name, actor, require_failed, is_planned=False)
+    else:
+        await _retire(registry, name, actor, require_failed, is_planned=False)
+        await host_removal.revoke_logins(registry, name, actor)
+
+
+async def leave(registry: ServedRegistry, name: str, lock: str, actor: str) -> None:
+    """Remove an edge at its own request. It can return with its token. Repeating the call changes nothing.
+
+    Args:
+        lock: that of its registration, so that a copy or a predecessor cannot remove the holder of the name.
+
+    Raises:
+        Conflict, ServerError.
     """
 
-    def __init__(self) -> None:
-        self._failed: dict[str, tuple[str, float]] = {}  # name -> role, and when it was first seen to have failed
+    def require_holder(catalog: CatalogPlan, name: str) -> None:
+        holder = catalog.node(name)
+        if holder is None or holder.role != "edge" or holder.lock != lock:
+            raise Conflict(f"the name {name} is registered by another process, which stays in the cluster")
 
-    def load(self, store: Store, now: float) -> None:
-        """Examine all agents, after the store was replaced."""
-        for name in {*self._failed, *(agent.name for agent in all_agents(store))}:
-            self._update(store, name, now)
-
-    def key_changed(self, store: Store, key: str, now: float) -> None:
-        """Examine an agent again if ``key`` is its liveness check."""
-        if key.startswith(catalog_names.NODE_CHECKS) and key.endswith(_LIVENESS_SUFFIX):
-            self._update(store, key.removeprefix(catalog_names.NODE_CHECKS).removesuffix(_LIVENESS_SUFFIX), now)
-
-    def forget(self, name: str) -> None:
-        """Stop tracking an agent that was removed."""
-        self._failed.pop(name, None)
-
-    def _update(self, store: Store, name: str, now: float) -> None:
-        agent = None if is_alive(store, name) else find(store, name)
-        if agent is None:
-            self.forget(name)
-        else:
-            self._failed.setdefault(name, (agent.role, now))
-
-    def samples(self) -> Iterator[Sample]:
-        """Yield the number of failed agents, and a sample for each within the limit."""
-        yield Sample("agents_failed", (), len(self._failed))
-        for name, (role, _) in islice(self._failed.items(), limits.SURVEY_SERVICES_MAX):
-            yield Sample("agent_failed", (("host", name), ("role", role)), 1)
-
-    def due(self, store: Store, members: Collection[str], now: float) -> list[str]:
-        """Return the agents to remove: those that failed long ago, and former members without local services.
-
-        The host of a former member may still run, and join again with a new data directory or as an edge.
-        """
-        return [
-            name
-            for name, (role, since) in self._failed.items()
-            if name not in members
-            and (now - since >= REAP_AFTER_S or (role == "node" and not store.local_instances(name)))
-        ]
+    await registry.barrier()
+    if registry.level < feature_levels.EPHEMERAL_EDGES:  # an older node would not unpark its token
+        raise Conflict(LEAVE_NEEDS_UPGRADE)
+    if find(registry.store, name) is None:
+        return
+    await CatalogWriter(registry, actor).run(lambda catalog: require_holder(catalog, name))
+    await host_removal.park(registry, name, actor)
+    await _retire(registry, name, actor, require_holder, is_planned=True)

@@ -18,13 +18,12 @@ from discovery.base.model import Change, ChangeSet, InstanceRecord
 from discovery.base.reserved_keys import catalog_names, core_keys
 from discovery.base.reserved_keys.catalog_records import MAINTENANCE, CheckRecord, ServiceRecord
 from discovery.cluster.catalog import agent_membership, check_plan, service_plan
-from discovery.cluster.catalog.agent_membership import FailedAgents
+from discovery.cluster.catalog.failed_agents import FailedAgents
 from discovery.cluster.catalog.plan import BatchPlan, PlannedCatalog
 from discovery.cluster.catalog.planner import CatalogPlan
 from discovery.cluster.catalog.reader import CatalogReader
 from discovery.cluster.catalog.sessions import SessionReaper
 from discovery.cluster.catalog.writer import CatalogWriter
-from discovery.cluster.registry import host_removal
 from discovery.cluster.registry.leader_loop import LeaderLoop, scan_keys
 from discovery.cluster.registry.service import Registry
 
@@ -74,6 +73,10 @@ class CheckReaper(LeaderLoop):
         registry.fleet_samples.append(self._agents.samples)
         self._sessions = SessionReaper(registry, ACTOR)
         registry.waiting.catalog_listeners.append(self)
+
+    def failed_s(self, agent: str) -> float:
+        """Return for how long an agent has failed at least. Every node knows that, not only the leader."""
+        return self._agents.failed_s(agent, self._clock())
 
     def _writer(self) -> CatalogWriter:
         return CatalogWriter(self._registry, ACTOR)
@@ -216,8 +219,10 @@ class CheckReaper(LeaderLoop):
 
     async def _remove_agent(self, name: str) -> None:
         try:
-            await self._writer().run(lambda catalog: agent_membership.plan_removal(catalog, name))
-            await host_removal.revoke_logins(self._registry, name, ACTOR)
+            if self._agents.is_overdue(self._registry.store, name, self._clock()):
+                await agent_membership.reap(self._registry, name, ACTOR)
+            else:  # a recovery or a rebuild has dropped this member, whose host is expected to join again
+                await agent_membership.remove_record(self._registry, name, ACTOR)
             logger.info("removed the failed agent %s with its local services", name)
         except NotFound, Conflict:  # it was removed meanwhile, or is alive again
             self._agents.forget(name)

@@ -64,14 +64,15 @@ def remove_node(catalog: CatalogPlan, name: str) -> None:
         catalog.plan.delete(key)
 
 
-def _remove_services(catalog: CatalogPlan, node: str, *, only_local: bool = False) -> bool:
+def _remove_services(catalog: CatalogPlan, node: str, *, only_local: bool = False, planned: bool | None = None) -> bool:
     """Return whether all removals fit into the plan."""
     catalog.plan.keys(catalog_names.service_ids_prefix(node))  # guards against a concurrent registration on this node
     records = (record for record in catalog.planned.services_of(node) if record.local or not only_local)
     # The agent may yet return with its record, so its services must not count as deregistered.
     cause: tuple[DeregisterReason, str] = ("check_failed", AGENT_GONE) if only_local else ("deregistered", "")
     return all(
-        catalog.instances.has_capacity() and service_plan.drop_service(catalog, record, *cause) for record in records
+        catalog.instances.has_capacity() and service_plan.drop_service(catalog, record, *cause, planned)
+        for record in records
     )
 
 
@@ -95,15 +96,16 @@ def remove_agent(catalog: CatalogPlan, name: str) -> None:
     if not (_remove_services(catalog, name, only_local=True) and check_plan.delete_checks(catalog, "", name)):
         catalog.remainder = lambda rest: remove_agent(rest, name)
     elif (node := catalog.node(name)) is not None:
-        former = replace(node, role="", url="", version="", record="", boot="", lock="", network=None, left=True)
+        former = replace(node, role="", url="", version="", record="", boot="", lock="", network=None)
+        former = replace(former, ephemeral=False, left=True)
         _write_node(catalog, former, node)
         service_plan.remove_node_if_left(catalog, name)
 
 
-def remove_local_services(catalog: CatalogPlan, name: str) -> None:
-    """Remove the services that an agent's local clients registered."""
-    if not _remove_services(catalog, name, only_local=True):
-        catalog.remainder = lambda rest: remove_local_services(rest, name)
+def remove_local_services(catalog: CatalogPlan, name: str, planned: bool | None = None) -> None:
+    """Remove the services that an agent's local clients registered. If that is ``planned``, they are not lost."""
+    if not _remove_services(catalog, name, only_local=True, planned=planned):
+        catalog.remainder = lambda rest: remove_local_services(rest, name, planned)
 
 
 def distrust_checks(catalog: CatalogPlan, name: str, *, has_rebooted: bool) -> None:

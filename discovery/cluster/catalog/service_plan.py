@@ -303,7 +303,11 @@ def hand_over(catalog: CatalogPlan, record: ServiceRecord, node: NodeRecord, syn
 
 
 def drop_service(
-    catalog: CatalogPlan, record: ServiceRecord, reason: DeregisterReason = "deregistered", detail: str = ""
+    catalog: CatalogPlan,
+    record: ServiceRecord,
+    reason: DeregisterReason = "deregistered",
+    detail: str = "",
+    planned: bool | None = None,
 ) -> bool:
     """Remove a service without a check of permissions. Return whether the whole removal fits into the plan."""
     instance = instance_of(record)
@@ -312,7 +316,8 @@ def drop_service(
         return True
     if not catalog.is_orphan(record.label, instance):
         detail = detail or check_plan.hidden_failure(catalog, record.label, instance)
-        catalog.plan.change(Deregister(catalog_names.NAMESPACE, record.label, instance, reason=reason, detail=detail))
+        names = (catalog_names.NAMESPACE, record.label, instance)
+        catalog.plan.change(Deregister(*names, reason=reason, detail=detail, planned=planned))
     if not check_plan.delete_checks(catalog, record.label, instance):
         return False
     catalog.plan.delete(core_keys.key(catalog_names.SERVICES, record.label, instance))

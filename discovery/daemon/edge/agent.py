@@ -161,6 +161,8 @@ class ClusterClient:
     async def register(self, agent: AgentInfo) -> str:
         """Register the agent and return its registration. Raises RegistryError."""
         fields = msgspec.structs.asdict(agent)
+        if not agent.ephemeral:
+            del fields["ephemeral"]  # nodes of the previous release refuse the field
         headers: dict[str, str] = {AGENT_LOCK: fields.pop("lock"), AGENT_HELD: self._standing.held(time.monotonic())}
         try:
             reply = await self._send("PUT", f"/api/v1/agents/{agent.name}", msgspec.json.encode(fields), headers)
@@ -187,6 +189,10 @@ class ClusterClient:
             self.wall_clock.compare(announced, time.monotonic() - started, time.time())
         self._calls_version = announced.get(calls.HEADER, "")
         self._has_renewed.set()
+
+    async def leave(self, agent: AgentInfo) -> None:
+        """Remove the agent from the cluster. Raises RegistryError."""
+        await self.post(f"/api/v1/agents/{agent.name}/leave", msgspec.json.encode({"lock": agent.lock}))
 
     async def report_calls(self, name: str, current: Callable[[], calls.HostCalls]) -> None:
         """After each heartbeat, send the node what its copy of this host's counts lacks, until canceled."""

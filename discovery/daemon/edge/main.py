@@ -23,7 +23,7 @@ import msgspec
 
 from discovery.api.edge.forwarder import Link
 from discovery.api.edge.upstream import Upstream
-from discovery.base import limits
+from discovery.base import feature_levels, limits
 from discovery.base.errors import ConfigError, NotApplied
 from discovery.base.reserved_keys.agents import AgentInfo
 from discovery.base.system import liveness, syscalls
@@ -34,6 +34,7 @@ from discovery.cluster.feed.server import FeedHub
 from discovery.cluster.registry.metrics import conditions_of
 from discovery.daemon.edge import agent
 from discovery.daemon.edge.feed_client import FeedClient
+from discovery.daemon.edge.leaving import Leaving
 from discovery.daemon.edge.local_services import EdgeTransport, check_runner
 from discovery.daemon.edge.removal import Removal
 from discovery.daemon.edge.replica import Replica
@@ -121,17 +122,23 @@ class Edge:
         reconciler = self._services.reconciler
         self._agent_loop: AgentLoop = AgentLoop(self._describe, self._cluster, reconciler)
         self._ports: PortWatch = PortWatch(self._host, replica, partial(self._cluster.report_ports, config.id))
+        self._leaving = Leaving(
+            replica, control, lambda: self._cluster.leave(self._own.agent), is_ephemeral=config.edge.ephemeral
+        )
 
         # Only an edge sets these. The defaults suit a node.
         self._agent_loop.on_removal = Removal(data_dir, replica).update
         self._host.is_duplicate = lambda: self._agent_loop.is_duplicate
         self._host.proofs.request_voucher = transport.voucher
         self._xds = self._xds_server()
+        self._add_reports()
 
-        replica.samples += [self._samples, self._checks.samples]
-        own = (self._ports, control, self._agent_loop, self._state_file, self._client_files, self._host)
-        parts = (*own, reconciler.files, self._cluster.wall_clock, feed)
-        replica.conditions += [part.conditions for part in parts]
+    def _add_reports(self) -> None:
+        """Let the metrics and `discovery status` ask the parts."""
+        self._replica.samples += [self._samples, self._checks.samples]
+        own = (self._ports, self._control, self._agent_loop, self._state_file, self._client_files, self._host)
+        parts = (*own, self._services.reconciler.files, self._cluster.wall_clock, self._feed_client)
+        self._replica.conditions += [part.conditions for part in parts]
 
     def _xds_server(self) -> mounted.XdsServer | None:
         create = mounted.load("edge", has_xds=bool(self._settings.xds_fds)).xds
@@ -142,7 +149,10 @@ class Edge:
     def _describe(self) -> AgentInfo | None:
         if not self._has_address:
             return None
-        return self._client_files.describe(self._own.agent)
+        # The level is unknown at first. A wrong guess costs only a refusal, and the right one saves two writes.
+        is_cluster_older = 0 < self._replica.level < feature_levels.EPHEMERAL_EDGES
+        is_ephemeral = self._settings.config.edge.ephemeral and not is_cluster_older
+        return msgspec.structs.replace(self._client_files.describe(self._own.agent), ephemeral=is_ephemeral)
 
     def _address(self) -> str:
         return self._own.agent.address if self._has_address else ""
@@ -255,7 +265,9 @@ class Edge:
         """
         await wait_for_event(self._feed_client.synced, limits.STALE_AFTER_S)
         link = Link(self._upstream, self._agent_loop, self._token, self._replica.caught_up)
-        await self._frontend.start(self._services, self._checks.allowlist, link=link, xds=self._xds)
+        await self._frontend.start(
+            self._services, self._checks.allowlist, link=link, xds=self._xds, leave=self._leaving.request
+        )
         if self._feed_client.following:
             await self._agent_loop.wait_decided()
         await self._own.has_current_addresses.wait()
@@ -272,14 +284,26 @@ class Edge:
         logger.info("draining")
         await self._frontend.stop_accepting()
         self._tasks.cancel()
+        if self._leaving.is_due:
+            await self._host.request_vouchers()  # with them, the next start puts the services back
+        if self._leaving.is_requested:  # that request waits for the result
+            self._cluster_tasks.cancel()
+            await self._leaving.leave()
         await self._frontend.finish_requests()
         self._cluster_tasks.cancel()
         saving = (self._state_file.save(self._replica), self._host.saver.save())
-        await asyncio.gather(*saving, self._agent_loop.renew_last(), self._checks.stop())
+        await asyncio.gather(*saving, self._end_registration(), self._checks.stop())
         await self._cluster.close()
         await self._hub.stop()
         self._control.close()
         self._state_file.close()
+
+    async def _end_registration(self) -> None:
+        """Leave the cluster, or else give the next process the whole TTL."""
+        if self._leaving.is_due:
+            await self._leaving.leave()
+        else:
+            await self._agent_loop.renew_last()
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

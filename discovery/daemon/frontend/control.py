@@ -50,6 +50,7 @@ class SupervisorMessage(msgspec.Struct, frozen=True):
         reload_error: why the configuration could not be reloaded.
         upgrade_error: why an upgrade could not load the new processes.
         records: the DNS settings, after only the static records have changed.
+        is_stopping: the whole daemon is stopping.
     """
 
     workers: WorkerList
@@ -59,6 +60,7 @@ class SupervisorMessage(msgspec.Struct, frozen=True):
     reload_error: str = ""
     upgrade_error: str = ""
     records: dict[str, Any] | None = None
+    is_stopping: bool = False
 
 
 class Control:
@@ -66,10 +68,12 @@ class Control:
 
     Attributes:
         is_upgrade: whether this process has taken over from another one in a live upgrade.
+        is_daemon_stopping: whether the whole daemon is stopping, so that no process will take over from this one.
     """
 
     def __init__(self, sock: socket.socket, *, is_upgrade: bool = False) -> None:
         self.is_upgrade: Final = is_upgrade
+        self.is_daemon_stopping = False
         self._sock = sock
         self._received = b""
         self._last_waiting: dict[str, object] = {}
@@ -115,6 +119,13 @@ class Control:
             raise OutcomeUnknown("timed out waiting for the reload, which an upgrade postpones; see the log") from None
         if self._reload_error:
             raise ConfigError(f"reload failed, keeping the current configuration: {self._reload_error}")
+
+    def stop_daemon(self) -> None:
+        """Stop the whole daemon gracefully, because its host leaves the cluster."""
+        self._send({"left": True})
+        if not self.is_daemon_stopping:  # a second signal would end it at once
+            self.is_daemon_stopping = True
+            os.kill(self._supervisor, signal.SIGTERM)
 
     async def watch_static_files(self, versions_file: str, on_records: OnSettings) -> None:
         """Ask the supervisor to reread the hosts and zone files whenever they change. Without such files, it sleeps.
@@ -186,6 +197,7 @@ class Control:
         for line in lines:
             message = msgspec.json.decode(line, type=SupervisorMessage)
             self._upgrade_error = message.upgrade_error
+            self.is_daemon_stopping |= message.is_stopping
             self._on_workers(message.workers, message.children)
             if message.reload is not None or message.reload_error:
                 self._reload_error = message.reload_error

@@ -3,7 +3,7 @@
 import asyncio
 import logging
 import socket
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from pathlib import Path
 from ssl import SSLContext
@@ -127,6 +127,8 @@ class Frontend:
         authority: Authority | None = None,
         xds: XdsServer | None = None,
         replaced_states: ReplacedStates | None = None,
+        leave: Callable[[str], Awaitable[None]] | None = None,
+        failed_s: Callable[[str], float] = lambda agent: 0.0,
     ) -> None:
         """Serve HTTP and xDS on the sockets from the supervisor. The arguments go to :mod:`discovery.api.app`."""
         config = self._settings.config
@@ -151,6 +153,8 @@ class Frontend:
             balancers=tuple(url for url in balancers if url != self._settings.http_url),
             trusted_proxies=config.http.trusted_proxies,
             replaced_states=replaced_states,
+            leave=leave,
+            failed_s=failed_s,
         )
         resources.report_low_limit()
         self._server = app.make_app(self._registry, resolver=self._resolver, settings=api_settings, streams=xds)

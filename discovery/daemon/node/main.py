@@ -149,7 +149,7 @@ class Node:
     def _open_raft(self, config: RaftConfig) -> Raft:
         hooks = MemberHooks(
             before_change=self._registry.prepare_write,
-            after_removal=self._member_reaper.clean_up,
+            after_removal=self._member_reaper.after_removal,
             on_copy=lambda node, host: self._registry.agents.claims.refused(node, host),
         )
         try:
@@ -198,7 +198,7 @@ class Node:
         self._tasks.spawn("client files", update_client_files)
         self._tasks.spawn("addresses", self._own.addresses.run())
 
-        self._tasks.spawn("consul", CheckReaper(self._registry).run())
+        self._tasks.spawn("consul", self._check_reaper.run())
         self._tasks.spawn("former members", self._member_reaper.run())
         self._tasks.spawn("clock", self._registry.agents.wall_clock.run())
         self._tasks.spawn("hosts", self._host_monitor.run(WatchManager.of(self._registry)))
@@ -241,13 +241,22 @@ class Node:
 
         if self._raft.cluster:  # a new node starts its API at once, so that the API can report what it is waiting for
             await self._registry.current.wait()
+        self._check_reaper = CheckReaper(self._registry)
         await self._frontend.start(
             self._services,
             self._checks.allowlist,
             authority=self._certificates.authority,
             xds=self._xds,
             replaced_states=self._backups,
+            leave=self._leave,
+            failed_s=self._check_reaper.failed_s,
         )
+
+    async def _leave(self, actor: str) -> None:
+        """Remove this node from the cluster for a client of the API, and stop the daemon. Raises RegistryError."""
+        await self._raft.admin.remove(self._settings.config.id, actor=actor)
+        logger.info("left the cluster; stopping", extra={"actor": actor})
+        self._control.stop_daemon()
 
     def _cert_reloaders(self) -> list[CertReloader]:
         reloaders = (self._certificates.peer, self._frontend.cert_reloader)

@@ -1,4 +1,4 @@
-"""Finish the removal of a node: revoke its host's token, and delete its registration and its agent.
+"""Finish the removal of a node: revoke its host's token, end its holds, and delete its registration and its agent.
 
 The leader does this before it confirms a removal. It also looks for the agents of former members whenever the term, the
 members or the history change. That covers a leader that died halfway, a recovery and a restore.
@@ -11,7 +11,7 @@ from discovery.base.access import host_tokens
 from discovery.base.command import Deregister
 from discovery.base.errors import NotFound
 from discovery.base.model import OWN_SERVICE
-from discovery.cluster.catalog import agent_membership, node_plan
+from discovery.cluster.catalog import agent_membership, host_holds, node_plan
 from discovery.cluster.catalog.planner import CatalogPlan
 from discovery.cluster.catalog.writer import CatalogWriter
 from discovery.cluster.registry import host_removal
@@ -46,6 +46,14 @@ class MemberReaper(LeaderLoop):
                 await self.clean_up(id, ACTOR)
             self._examined = state
         return True
+
+    async def after_removal(self, id: str, actor: str) -> None:
+        """Finish a removal that somebody has asked for. Raises RegistryError.
+
+        Only that ends holds. The members that a recovery or a rebuild has dropped are expected to join again.
+        """
+        await host_holds.end(self._registry, id, actor)
+        await self.clean_up(id, actor)
 
     async def clean_up(self, id: str, actor: str) -> None:
         """Delete what a former member has left. Its agent goes last, because it marks the work as due.

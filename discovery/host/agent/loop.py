@@ -1,7 +1,7 @@
 """Keep a node or an edge registered as an agent. A node uses its own registry for this, and an edge uses HTTP.
 
-An agent does not deregister when it stops, so that a restart leaves its services in DNS. Its lease outlasts a quick
-restart, and registering the same description again writes nothing.
+Unless it is ephemeral, an agent does not deregister when it stops, so that a restart leaves its services in DNS. Its
+lease outlasts a quick restart, and registering the same description again writes nothing.
 """
 
 import asyncio

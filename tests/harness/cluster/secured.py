@@ -51,9 +51,9 @@ class SecuredCluster:
     def start(self) -> SecuredCluster:
         """Set up the nodes, and wait until all serve."""
         output = self._set_up(self.node, "init", *self._init)
-        join_node, self._join_edge = (line.split()[1:] for line in join_commands(output)[:2])
+        self.join_node, self.join_edge = (line.split()[1:] for line in join_commands(output)[:2])
         for node in self.nodes[1:]:
-            self._set_up(node, *join_node)
+            self._set_up(node, *self.join_node)
         return self
 
     @functools.cached_property
@@ -61,11 +61,26 @@ class SecuredCluster:
         """The edge e1. It joins at its first use, so that it costs other tests nothing."""
         return self.join()
 
-    def join(self, *arguments: str, id: str = "e1", options: Sequence[str] = ()) -> EdgeHost:
-        """Add an edge. ``arguments`` are for ``discovery join``, and ``options`` for its daemon."""
-        edge = EdgeHost(id, self._folder, options=options)
-        self._set_up(edge, *self._join_edge, *arguments)
+    def join(
+        self, *arguments: str, id: str = "e1", options: Sequence[str] = (), folder: Path | None = None, **fields: Any
+    ) -> EdgeHost:
+        """Add an edge. ``arguments`` are for ``discovery join``, and ``options`` for its daemon.
+
+        A second machine with one ID needs its own ``folder``.
+        """
+        edge = EdgeHost(id, folder or self._folder, options=options, **fields)
+        self._set_up(edge, *self.join_edge, *arguments)
         return edge
+
+    def add_node(self, *arguments: str, id: str, folder: Path) -> Host:
+        """Add a node, with ``arguments`` for ``discovery join``."""
+        node = Host(id, folder)
+        self._set_up(node, *self.join_node, *arguments)
+        return node
+
+    def rejoin(self, edge: EdgeHost, *arguments: str) -> None:
+        """Repeat ``discovery join`` on an edge that runs."""
+        run_cli(*self.join_edge, *arguments, *edge.set_up_flags(), env={"DISCOVERY_PROFILE": str(edge.profile)})
 
     def _set_up(self, host: Host, *arguments: str) -> str:
         def check(_: object) -> None:

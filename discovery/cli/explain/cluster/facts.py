@@ -132,8 +132,8 @@ class ClusterFacts(msgspec.Struct, frozen=True):
 
     @property
     def failed_hosts(self) -> list[str]:
-        """The names of the agents that have failed, apart from the edges that are stopped for maintenance."""
-        stopped = (agent for agent in self.agents if agent.status != "alive")
+        """The names of the agents that have failed, apart from the edges that are ephemeral or in maintenance."""
+        stopped = (agent for agent in self.agents if agent.status != "alive" and not agent.ephemeral)
         return [agent.name for agent in stopped if not (agent.in_maintenance and agent.role == "edge")]
 
     @property

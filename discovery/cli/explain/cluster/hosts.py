@@ -80,6 +80,9 @@ def check_edges(facts: ClusterFacts) -> Iterator[Finding]:
                 f"If its host is gone, run `discovery members remove {name}`"
             )
             yield Finding("problem", name, what, remedy)
+        elif agent.ephemeral and agent.status != "alive":
+            what = "is ephemeral and has stopped contacting the cluster, which will remove it"
+            yield Finding("advice", name, what, "if its host still runs, check its network and its log")
         elif agent.role == "edge" and agent.status != "alive":
             cause, remedy = _edge_failure(agent)
             remedy += f". If its host is gone, run `discovery members remove {name}`"

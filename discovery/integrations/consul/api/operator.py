@@ -1,4 +1,4 @@
-"""Handlers for Consul's operator tools: Raft, autopilot, metrics, reload and force-leave. The others are refused."""
+"""Consul's operator tools: Raft, autopilot, metrics, reload, leave and force-leave. Refuse the rest."""
 
 import contextlib
 import math
@@ -176,6 +176,14 @@ async def force_leave(request: ConsulRequest) -> web.StreamResponse:
     return request.respond_empty()
 
 
+async def leave(request: ConsulRequest) -> web.StreamResponse:
+    """Handle ``PUT /v1/agent/leave``: take this host out of the cluster, and stop its daemon."""
+    if request.call.app.leave is None:
+        reject("This process has no supervisor that could stop it", _UNSUPPORTED)
+    await request.call.app.leave(request.call.actor)
+    return request.respond_empty()
+
+
 async def reload(request: ConsulRequest) -> web.StreamResponse:
     """Handle ``PUT /v1/agent/reload``: reload the configuration and the certificates, as SIGHUP does."""
     if request.call.app.reload is None:
@@ -197,10 +205,6 @@ def _refusal(text: str) -> Handler:
 join: Final = _refusal(
     "Joining is not supported, because there is no gossip pool: start a client host with `discovery edge "
     "--follow URL`, or add a server with `discovery members add`"
-)
-leave: Final = _refusal(
-    "Leaving through the API is not supported: stop the agent, and remove it with `consul force-leave NAME` once "
-    "it has failed. Remove a server with `discovery members remove`"
 )
 remove_peer: Final = _refusal("Removing a peer through this API is not supported: use `discovery members remove`")
 configure_autopilot: Final = _refusal("Autopilot has no settings here: change the servers with `discovery members`")

@@ -9,18 +9,23 @@ from aiohttp import web
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from discovery.base import limits
-from discovery.base.command import Evict, PutToken
+from discovery.api.request.context import AGENT_LOCK
+from discovery.base import feature_levels, limits
+from discovery.base.access import host_tokens, token_lifecycle
+from discovery.base.command import Evict, PutToken, SetHold, SetHostMaintenance
 from discovery.base.credentials import tokens
+from discovery.base.errors import Conflict
+from discovery.base.model import Instance
 from discovery.base.reserved_keys.agents import AgentInfo, liveness_key
 from discovery.base.reserved_keys.catalog_records import NodeRecord
 from discovery.base.traffic import nat
 from discovery.base.traffic.calls import HostCalls
 from discovery.cluster.catalog import agent_membership
-from discovery.cluster.catalog.agent_membership import REAP_AFTER_S
 from discovery.cluster.catalog.check_reaper import CheckReaper
+from discovery.cluster.catalog.failed_agents import EPHEMERAL_REAP_AFTER_S, REAP_AFTER_S
 from discovery.cluster.registry.agent_contacts import Lag
 from discovery.cluster.registry.name_claims import NameClaims
+from harness.commands import registration
 from harness.scale import scaled
 
 pytestmark = pytest.mark.usefixtures("agent_scope")
@@ -129,6 +134,7 @@ async def test_repeated_registration_and_heartbeats_write_nothing(client: Any, r
             "in_maintenance": False,
             "suspect": False,
             "awaited": False,
+            "ephemeral": False,
             "address": "10.0.0.4",
             "locality": "",
             "meta": {"rack": "r1"},
@@ -338,6 +344,144 @@ async def test_former_member_keeps_its_local_services_until_it_joins_again(
     leader.now = REAP_AFTER_S
     await leader.settle()
     assert services(registry) == {}
+
+
+# Hosts that come and go
+
+EDGE_TOKEN = host_tokens.of_edge("h4")
+
+
+async def join(client: Any, registry: Any, **fields: Any) -> Any:
+    await registry.write(PutToken(tokens.generate(EDGE_TOKEN, host_tokens.EDGE_RULES)[1]))
+    return await put_agent(client, **fields)
+
+
+async def leave(client: Any, lock: str = "") -> int:
+    return int((await client.request("POST", "/api/v1/agents/h4/leave", {"lock": lock})).status)
+
+
+async def hold_host(registry: Any) -> None:
+    """Hold h4 by name and by address, and another host."""
+    for host in ("h4", "10.0.0.4", "h5"):
+        await registry.write(SetHostMaintenance(host, True, "10.0.0.4" if host == "h4" else ""))
+
+
+@pytest.mark.parametrize("way", ["remove", "force-leave", "reap", "leave"])
+async def test_every_removal_ends_only_the_holds_of_the_host(
+    client: Any, registry: Any, leader: Leader, way: str
+) -> None:
+    await put_agent(client)
+    for name, address, host, ttl_ms in (
+        ("leased", "10.0.0.4", "h4", 60_000),
+        ("permanent", "10.0.0.4", "h4", None),
+        ("static", "10.0.0.4", "", None),
+        ("elsewhere", "10.0.0.9", "h9", 60_000),
+    ):
+        await registry.write(registration(Instance("default", name, "i", (address,), host=host), ttl_ms=ttl_ms))
+        await registry.write(SetHold("default", name, "i", "host_drain", "start"))
+    await registry.write(SetHold("default", "leased", "i", "weight", "start", weight=5))
+    await hold_host(registry)
+    await leader.fail("h4")
+
+    if way == "remove":
+        await client.request("DELETE", "/api/v1/agents/h4")
+    elif way == "force-leave":
+        await client.request("PUT", "/v1/agent/force-leave/h4")
+    elif way == "leave":
+        await leave(client)
+    else:
+        leader.now = REAP_AFTER_S
+        await leader.settle()
+
+    assert await statuses(client) == {}
+    assert list(registry.store.held_hosts) == ["h5"]
+    assert services(registry) == {"static": "ready", "elsewhere": "draining"}
+    assert registry.store.intent("default", "leased", "i").holds == ("weight",)
+    assert registry.store.intent("default", "permanent", "i").holds == ()
+
+
+async def test_hold_on_the_address_of_a_successor_stays(client: Any, registry: Any, leader: Leader) -> None:
+    await put_agent(client)
+    await leader.fail("h4")
+    await put_agent(client, "successor", id=SECOND)
+    await hold_host(registry)
+    await client.request("DELETE", "/api/v1/agents/h4")
+    assert sorted(registry.store.held_hosts) == ["10.0.0.4", "h5"]
+
+
+@pytest.mark.parametrize("name", ["n1", "n2"], ids=["member", "dropped by a recovery"])
+async def test_node_that_nobody_removed_keeps_its_holds(client: Any, registry: Any, leader: Leader, name: str) -> None:
+    await agent_membership.register(registry, AgentInfo(name, "10.0.0.1"), name)
+    await registry.write(SetHostMaintenance(name, True))
+    await leader.fail(name)
+    await client.request("PUT", f"/v1/agent/force-leave/{name}")
+    assert list(registry.store.held_hosts) == [name]
+
+
+async def test_dead_ephemeral_edge_is_removed_soon_and_can_return(client: Any, registry: Any, leader: Leader) -> None:
+    await join(client, registry, ephemeral=True)
+    await leader.fail("h4")
+    assert [sample.value for each in registry.fleet_samples for sample in each()] == [0]
+    leader.now = EPHEMERAL_REAP_AFTER_S - 1
+    await leader.settle()
+    assert await statuses(client) == {"h4": "failed"}
+
+    leader.now = EPHEMERAL_REAP_AFTER_S
+    await leader.settle()
+    assert await statuses(client) == {}
+    parked = registry.store.token(EDGE_TOKEN)
+    assert token_lifecycle.state(parked, parked.expires_ms - 1) == "valid"
+    assert token_lifecycle.state(parked, parked.expires_ms) == "expired"
+
+    await put_agent(client, ephemeral=True)
+    assert registry.store.token(EDGE_TOKEN).expires_ms == 0
+
+
+async def test_ephemeral_edge_stays_while_the_brake_keeps_its_services(
+    client: Any, registry: Any, leader: Leader
+) -> None:
+    await put_agent(client, ephemeral=True)
+    await add_service(client.via("h4"), "local")
+    await client.request("PUT", "/api/v1/namespaces/default/services/local", {"min_healthy": 1})
+    await leader.fail("h4")
+    leader.now = EPHEMERAL_REAP_AFTER_S
+    await leader.settle()
+    assert services(registry) == {"local": "ready"}
+
+
+async def test_heartbeat_unparks_token_of_edge_that_returned_during_its_removal(
+    client: Any, registry: Any, leader: Leader
+) -> None:
+    registered = await join(client, registry, ephemeral=True)
+    with pytest.raises(Conflict):
+        await agent_membership.reap(registry, "h4", "test")
+    await heartbeat(client, registered)
+    assert registry.store.token(EDGE_TOKEN).expires_ms == 0
+
+
+async def test_logins_wait_for_an_edge_that_has_left(client: Any, registry: Any, leader: Leader) -> None:
+    name = f"jwt-nomad-{'0' * 12}-00000004"
+    await put_agent(client)
+    await registry.write(PutToken(tokens.generate(name, ("read",))[1]), actor="10.0.0.4 jwt:nomad@h4")
+    await leave(client)
+    assert token_lifecycle.is_parked(registry.store.token(name))
+    await put_agent(client)
+    assert registry.store.token(name).expires_ms == 0
+
+
+async def test_only_the_holder_of_a_name_can_leave(client: Any, registry: Any, leader: Leader) -> None:
+    body = {"address": "10.0.0.4", "id": FIRST}
+    await client.request("PUT", "/api/v1/agents/h4", body, headers={AGENT_LOCK: "original"})
+    assert await leave(client, "copy") == 409
+    assert await statuses(client) == {"h4": "alive"}
+    assert [await leave(client, "original") for _ in range(2)] == [204, 204]
+
+
+async def test_edge_is_ordinary_until_all_nodes_are_upgraded(client: Any, registry: Any, leader: Leader) -> None:
+    registry.level = feature_levels.FLOOR
+    await put_agent(client, ephemeral=True)
+    assert b"ephemeral" not in registry.store.key("consul/node/h4").value
+    assert await leave(client) == 409
 
 
 # Sessions

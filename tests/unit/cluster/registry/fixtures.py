@@ -156,7 +156,7 @@ async def _node(name: str, sock: socket.socket, peers: dict[str, str], path: Pat
         fatal=lambda task, error: failures.append(f"{task}: {error!r}"),
     )
     config = RaftConfig(name, "cluster.local", path / name, peers, peers[name], settings=SETTINGS, level=level)
-    hooks = MemberHooks(after_removal=MemberReaper(registry).clean_up)
+    hooks = MemberHooks(after_removal=MemberReaper(registry).after_removal)
     raft = Raft(config, registry, fatal=lambda task, error: failures.append(f"{task}: {error!r}"), hooks=hooks)
     registry.attach(raft)
     node = Node(name, raft, registry, hub, clock, failures)

@@ -113,6 +113,7 @@ REQUESTS = [
     ("PUT", "/api/v1/agents/e1/roles", {"requests": [{"namespace": "shop", "service": "db"}]}),
     ("PUT", "/api/v1/projects/shop", {"active_hosts": {"web": "*"}}),
     ("DELETE", "/api/v1/projects/shop", None),
+    ("POST", "/api/v1/agents/e1/leave", {"lock": ""}),
     ("DELETE", "/api/v1/agents/e1", None),
     ("PUT", "/api/v1/settings", {"consul_ids": "agent", "consul_zone": False}),
     ("POST", "/api/v1/renewals", {"leases": ["$lease"]}),

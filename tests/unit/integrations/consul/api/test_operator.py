@@ -64,7 +64,6 @@ async def test_metrics_come_as_json_or_prometheus_text(client: Any) -> None:
     ("method", "path", "remedy"),
     [
         ("PUT", "agent/join/10.0.0.1", "discovery edge"),
-        ("PUT", "agent/leave", "force-leave"),
         ("DELETE", "operator/raft/peer?id=1", "discovery members remove"),
         ("PUT", "operator/autopilot/configuration", "discovery members"),
     ],
