@@ -19,6 +19,7 @@ from discovery.api.http.body import read_body
 from discovery.api.http.raw_response import body_of
 from discovery.api.http.server import connection_of
 from discovery.api.offline_writes import Write
+from discovery.api.request import senders
 from discovery.api.request.context import CLIENT, VIEW, Call
 from discovery.api.request.facts import Fact
 from discovery.api.request.router import Endpoint, Route
@@ -101,11 +102,13 @@ def require_waiting_client(host: RecordKeeper, call: Call) -> None:
         raise NotApplied("the client has stopped waiting for this request")
 
 
-def may_speak_for(host: RecordKeeper, call: Call, name: Name) -> bool:
+def may_speak_for(host: RecordKeeper, call: Call, name: Name, lease: int = 0) -> bool:
     """Return whether a client is local, and the cluster would let it change a recorded entry."""
     row = host.record.row(name)
     entry = row.declared or row.copy
     if entry is None or not is_local(call) or offline_writes.lacks_token(host, call, row):
+        return False
+    if not lease and row.may_be_rival(senders.source_of(call)):
         return False
     access = offline_writes.verified_access(host, call)
     if access is None and row.proof.has_token(request_token(call)) and not row.proof.saved:
@@ -141,7 +144,7 @@ async def note_deregistration(
     was_in_contact = not host.is_stale
     try:
         response = await handler(call)
-        status = response.status
+        status = 409 if senders.was_ignored(response) else response.status
         return response
     except RegistryError as error:
         status = error.status
@@ -177,7 +180,7 @@ async def note_registration(host: RecordKeeper, handler: Handler, call: Call, na
         await client_requests.finish_removal(host, name)
     async with client_requests.requesting(host, name):
         response = await handler(call)
-        if response.status < 300:
+        if response.status < 300 and not senders.was_ignored(response):
             await client_requests.registered(host, (name,), request_token(call), started_s)
     return response
 
@@ -222,7 +225,7 @@ async def _hide_exited_container(host: RecordKeeper, handler: Handler, call: Cal
     """Take a container out of the host's DNS as soon as the holder of its lease asks for its removal."""
     location = _location(call)
     name = Name.of_instance(*location)
-    if not (host.record.row(name).is_container and may_speak_for(host, call, name)):
+    if not (host.record.row(name).is_container and may_speak_for(host, call, name, call.lease_option())):
         return await handler(call)
     with host.publisher.removing_container(location, call.lease_option()):
         return await handler(call)
@@ -231,7 +234,7 @@ async def _hide_exited_container(host: RecordKeeper, handler: Handler, call: Cal
 def _note_renewal(host: RecordKeeper, call: Call, location: Location, lease: int, *, sent_s: float) -> bool:
     """Note a heartbeat for an entry in doubt, and return whether that may be restored."""
     name = Name.of_instance(*location)
-    if name not in host.record.unsettled or not may_speak_for(host, call, name):
+    if name not in host.record.unsettled or not may_speak_for(host, call, name, lease):
         return False
     return client_requests.renewing(host, name, lease, request_token(call), sent_s)
 

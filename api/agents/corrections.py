@@ -15,9 +15,10 @@ from discovery.api.agents.admission import admitted
 from discovery.api.request.context import AGENT_LOCK, ALREADY_VISIBLE, Call
 from discovery.api.schema import codec
 from discovery.api.schema.types import ANYTHING, TEXT, Body, Field, choice
+from discovery.base import holders, limits
 from discovery.base.access import acl
 from discovery.base.access.acl import permission_error
-from discovery.base.command import Deregister, Register, SetHold, SetHostMaintenance, SetStatus
+from discovery.base.command import Deregister, Register, Sender, SetHold, SetHostMaintenance, SetStatus
 from discovery.base.errors import Conflict, Forbidden, Overloaded, PreconditionFailed
 from discovery.base.model import Instance, InstanceRecord
 from discovery.base.reserved_keys import catalog_names, catalog_records
@@ -240,7 +241,7 @@ async def _correct_instance(
 
     registration = _registration(record, correction.entry.ttl_ms, hold, old)
     if same_process.is_successor(store, correction):
-        registration = replace(registration, holder=0)
+        registration = replace(registration, holder=0, sender=_sender(record, is_new=True))
     await registry.write(registration, actor=actor)
     return "done"
 
@@ -302,7 +303,14 @@ def _registration(record: InstanceRecord, ttl_ms: int, hold: Hold | None, old: I
         holder=record.lease,
         new_lease=record.lease,
         if_revision=0 if old is None else old.mod_revision,
+        sender=_sender(record),
     )
+
+
+def _sender(record: InstanceRecord, *, is_new: bool = False) -> Sender:
+    """Return the client for which an agent restores an instance."""
+    registrant = record.registrant or holders.UNKNOWN
+    return Sender(registrant.source[: limits.SOURCE_CHARS_MAX], registrant.stamp, is_new)
 
 
 # Consul services and checks
@@ -407,7 +415,7 @@ def _restore_service(
         for check in entry.checks
         if not catalog_records.is_operator_check(check)
     )
-    registration = _service_registration(service, spec, checks, agent)
+    registration = replace(_service_registration(service, spec, checks, agent), sender=_sender(entry.instance))
     # The stored results may be for the targets that a declared service has left.
     is_failing = correction.is_declared and any(check.agent and check.status == "critical" for check in entry.checks)
     service_plan.put_service(catalog, registration, keep_status=not is_failing, replace_checks=True)

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from discovery.api.handlers import instances
 from discovery.api.handlers.instance_search import can_read_agents
+from discovery.api.request import senders
 from discovery.api.request.context import Call
 from discovery.api.request.pagination import in_slices
 from discovery.api.schema import codec, views
@@ -72,7 +73,11 @@ def _is_unready(call: Call) -> bool:
 async def put(call: Call) -> web.StreamResponse:
     """Start a hold of an instance."""
     kind = _kind(call, _STARTED_HERE)
-    result = await call.write(SetHold(*call.instance_in_path(), kind, "start", if_revision=call.number("if_revision")))
+    names = call.instance_in_path()
+    revision = call.number("if_revision")
+    if kind != "host_drain":  # that is meant for whatever runs on a host
+        senders.require_not_replaced(call, call.store.instance(*names), revision)
+    result = await call.write(SetHold(*names, kind, "start", if_revision=revision))
     return await instances.status_response(call, result)
 
 

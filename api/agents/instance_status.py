@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from discovery.api.agents import holds, legacy_holds
 from discovery.api.handlers import instances
+from discovery.api.request import senders
 from discovery.api.request.context import Call
 from discovery.api.schema import requests
 from discovery.base.command import Register, SetHold, SetStatus, Written
@@ -25,7 +26,7 @@ async def put(call: Call) -> web.StreamResponse:
     """Set the status of an instance."""
     location = call.instance_in_path()
     command = SetStatus(*location, requests.SET_STATUS.read(call.body)["status"], holder=call.lease_option())
-    command = replace(command, if_revision=call.number("if_revision"))
+    command = replace(command, if_revision=call.number("if_revision"), sender=senders.sender_of(call))
     if call.flag("keep_drain"):
         await legacy_holds.require_drain_to_last(call, command)
     return await _response(call, command, await set_status(call, command))
@@ -52,6 +53,7 @@ async def put_weight(call: Call) -> web.StreamResponse:
     if is_consul or record.spec.is_mirrored:
         source = "its Consul registration or service file" if is_consul else "the source of its sync"
         raise Conflict(f"the weight of {id} comes from {source}: change it there")
+    senders.require_not_replaced(call, record, revision)
     command = SetHold(namespace, service, id, "weight", "start", weight, revision)
     return await instances.status_response(call, await call.write(command))
 

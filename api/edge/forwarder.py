@@ -336,6 +336,9 @@ class Forwarder:
         record, holder = call.store.instance(*names), call.lease_option()
         if record is None or holder not in (0, record.lease) or not (lease := call.store.brief_lease(record.lease)):
             return None
+        registrant = record.registrant
+        if not holder and registrant is not None and (registrant.has_rivals or registrant.doubt):
+            return None  # the node must see who sends it
         # With the lease, the node confirms that the TTL in this edge's copy is that of the instance.
         if not lease.ttl_ms or await self._heartbeats.submit(credentials, (*names, lease_text(lease.id))) is None:
             return None

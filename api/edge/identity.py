@@ -16,6 +16,7 @@ from discovery.api.caller import AGENT, AGENT_TOKEN, ANONYMOUS, HOPS
 from discovery.api.http.problem import BadRequest
 from discovery.api.http.proxies import HIDDEN, NAMED, PROXY
 from discovery.api.request.context import AGENT_HELD, AGENT_LOCK, CLIENT, IDEMPOTENCY_KEY, LEVEL, Call
+from discovery.api.request.senders import NEW_PROCESS
 from discovery.base import feature_levels
 from discovery.base.access import acl
 from discovery.base.credentials import tokens
@@ -35,6 +36,7 @@ _PASSED_ON: Final = frozenset(
         hdrs.IF_MATCH,
         hdrs.IF_NONE_MATCH,
         IDEMPOTENCY_KEY,
+        NEW_PROCESS,
         hdrs.LAST_EVENT_ID,
         hdrs.X_FORWARDED_FOR,
         AGENT_LOCK,

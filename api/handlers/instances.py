@@ -14,10 +14,11 @@ from aiohttp import web
 
 from discovery.api.handlers import instance_search
 from discovery.api.http import read_budget
-from discovery.api.request import containers, loopback, suspects
+from discovery.api.request import containers, loopback, senders, suspects
 from discovery.api.request.context import JSON, Call
 from discovery.api.request.list_cache import CachedList, build_list, list_body
 from discovery.api.request.pagination import PAGE_QUERY, SLICE, in_slices, names_after, page_of, take_page
+from discovery.api.request.senders import ClientBeat
 from discovery.api.request.token_access import EdgeAccess
 from discovery.api.schema import checks, codec, requests, resubmission, views
 from discovery.api.schema.requests import Registration
@@ -33,10 +34,11 @@ from discovery.base.errors import FieldError, Forbidden, HolderConflict, NotFoun
 from discovery.base.model import Instance, InstanceRecord, Lease, Service
 from discovery.base.reserved_keys import catalog_names, sync_keys
 from discovery.base.traffic import meta_keys, placement
+from discovery.base.traffic.holds import DRAINS
 from discovery.base.traffic.reach import CONTAINER_ID
 from discovery.base.validation import name_rules
 from discovery.cluster.catalog.check_definition import require_own_targets, targets_are_limited
-from discovery.cluster.lease.heartbeats import Beat, Records
+from discovery.cluster.lease.heartbeats import Records
 from discovery.cluster.lease.ids import new_lease_id
 from discovery.cluster.registry import tracker_meta
 from discovery.cluster.registry.agent_directory import AgentDirectory
@@ -51,6 +53,10 @@ ALL_QUERY: Final = _SEARCH_QUERY | {"namespace", "site"}
 PAGED_QUERY: Final = _SEARCH_QUERY | {"id"}  # with any of these, a list is not cached
 # The metadata of the clients whose first status already follows from their own checks.
 _SELF_CHECKING: Final = frozenset({meta_keys.CHECKED_BY, meta_keys.PROCESS_STAMP, CONTAINER_ID})
+_STILL_DRAINED: Final = (
+    "the instance is still drained, and gets no traffic: end that with `discovery undrain{}`, "
+    f"or announce a new process with the header {senders.NEW_PROCESS}: true"
+)
 _BATCH_ITEM_SCHEMA: Final = {"type": "array", "items": {"type": "string"}, "minItems": 3, "maxItems": 4}
 BATCH: Final = Body(
     {
@@ -101,7 +107,7 @@ async def put(call: Call) -> web.StreamResponse:
     if registration.join:
         await call.require_lease(registration.join)
     command = await register_command(call, registration, call.lease_option(), call.number("if_revision"))
-    result = await call.write(command)
+    result = await senders.register(call, command)
 
     # With an idempotency key, the result may be that of an earlier request, so the lease may not have its full TTL.
     renewed = not command.join and not call.has_idempotency_key
@@ -139,6 +145,7 @@ async def register_command(
         holder=holder or registration.holder,
         new_lease=new_lease_id(),
         if_revision=if_revision,
+        sender=None if is_resubmission or instance.is_mirrored else senders.registering(call),
     )
     target = AccessTarget(instance.namespace, instance.service)
     if type(call.access) is EdgeAccess and containers.authorize_service(call, target):
@@ -176,6 +183,8 @@ def registered_view(call: Call, result: Written, remaining_ms: int | None) -> In
     notes = loopback.notes(call, view.addresses)
     if view.checks and view.status == "not_ready":
         notes += ("the instance is not_ready until its checks pass; `discovery explain` shows their results",)
+    if view.holds and (hold := next((each for each in DRAINS if each in view.holds), None)):
+        notes += (_STILL_DRAINED.format(" --host HOST" if hold == "host_drain" else ""),)
     if view.dns_ttl is not None:
         notes += _ttl_notes(call, result.instance.spec, view.dns_ttl)
     view.notes = notes or msgspec.UNSET
@@ -247,8 +256,9 @@ async def delete(call: Call, default_detail: str = "") -> web.StreamResponse:
     if_revision = call.number("if_revision")
     planned = None if call.option("planned") is None else call.flag("planned")
     holder = call.lease_option()
-    command = Deregister(*names, holder, if_revision, reason, detail or default_detail, planned)
-    result = await call.write(command)
+    sender = senders.sender_of(call)
+    command = Deregister(*names, holder, if_revision, reason, detail or default_detail, planned, sender)
+    result = await senders.deregister(call, command)
     return await call.write_response(result, 204)
 
 
@@ -272,13 +282,12 @@ async def heartbeat(call: Call) -> web.StreamResponse:
         names = call.instance_in_path()
 
     beat = (*names, call.lease_option())
-    records = None if record is None else (record,)
-    result = await call.registry.heartbeat([beat], records)
+    result = await senders.renew(call, [beat], (record,))
     if result.missing:
         raise _not_found(names)
     if result.conflict:
         _, _, instance_id = names
-        raise HolderConflict(f"instance {instance_id} now has another lease; register under another ID, or stop")
+        raise HolderConflict(f"instance {instance_id} belongs to another process; register under another ID, or stop")
     ttl = codec.seconds(result.ttls[0])
     return call.heartbeat_response(Heartbeat(ttl, ttl))
 
@@ -294,12 +303,12 @@ async def heartbeats(call: Call) -> web.StreamResponse:
         for resource in {AccessTarget(namespace, service) for namespace, service, *_ in items}:
             call.require("register", resource)
 
-    result = await call.registry.heartbeat(items, records)
+    result = await senders.renew(call, items, records)
     body = Heartbeats(result.renewed, result.missing, result.conflict)
     return call.heartbeat_response(body)
 
 
-def read_batch(store: Store, body: bytes) -> tuple[list[Beat], Records]:
+def read_batch(store: Store, body: bytes) -> tuple[list[ClientBeat], Records]:
     """Return the items of a batch and their records. Only names that are not in the store need validation."""
     beats = _decode_batch_fast(body)
     if beats is None:
@@ -311,7 +320,7 @@ def read_batch(store: Store, body: bytes) -> tuple[list[Beat], Records]:
     return beats, store.records(beats)
 
 
-def _decode_batch_fast(body: bytes) -> list[Beat] | None:
+def _decode_batch_fast(body: bytes) -> list[ClientBeat] | None:
     """Decode a batch on the fast path, which takes a fifteenth of the time, or return ``None``.
 
     The batch must be well-formed, with no duplicate field and no escapes. Either all items or none have a lease ID.
@@ -331,7 +340,7 @@ def _decode_batch_fast(body: bytes) -> list[Beat] | None:
     return None
 
 
-def _parse_item(position: int, item: object) -> Beat:
+def _parse_item(position: int, item: object) -> ClientBeat:
     match item:
         case [str() as namespace, str() as service, str() as id]:
             return namespace, service, id, 0
@@ -340,7 +349,7 @@ def _parse_item(position: int, item: object) -> Beat:
     codec.reject(f"instances[{position}]", 'must be ["namespace", "service", "id"], optionally with a lease id', item)
 
 
-def _validate_item(position: int, beat: Beat) -> Beat:
+def _validate_item(position: int, beat: ClientBeat) -> ClientBeat:
     """Return the item with normalized names. Raises InvalidInput."""
     namespace, service, instance_id, lease = beat
     names = codec.ascii_lower(namespace), codec.ascii_lower(service), instance_id

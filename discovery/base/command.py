@@ -22,6 +22,7 @@ from discovery.base.model import (
     InstanceRecord,
     KeyRecord,
     Lease,
+    Port,
     PortFinding,
     Service,
     ServiceRecord,
@@ -30,6 +31,22 @@ from discovery.base.model import (
 )
 
 COMMAND_VERSION: Final = 1
+
+
+class Sender(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The client behind a command (:mod:`discovery.base.holders`). Feature levels below 17 ignore it.
+
+    Args:
+        source: where its request came from, or empty if a load balancer hides that.
+        stamp: the timestamp of its registration, if it sends one.
+        is_new: it says that its process has just started.
+        can_wait: it needs no lease, and registers again when a heartbeat finds the ID free.
+    """
+
+    source: str
+    stamp: int = 0
+    is_new: bool = False
+    can_wait: bool = False
 
 
 class Register(msgspec.Struct, frozen=True, array_like=True, tag="register"):
@@ -43,6 +60,7 @@ class Register(msgspec.Struct, frozen=True, array_like=True, tag="register"):
         new_lease: random 63-bit ID to use if a lease has to be granted.
         ttl_given: False if the body had no ``ttl``; the service's ``default_ttl`` or 15 s applies.
         if_revision: apply only if this is the instance's ``mod_revision``; with 0, only if it does not exist.
+        sender: ``None`` if the command only edits the instance, which then keeps its registrant.
     """
 
     instance: Instance
@@ -53,6 +71,7 @@ class Register(msgspec.Struct, frozen=True, array_like=True, tag="register"):
     holder: int
     new_lease: int
     if_revision: int | None = None
+    sender: Sender | None = None
 
 
 DeregisterReason = Literal["deregistered", "drained", "container_died", "check_failed"]
@@ -74,6 +93,7 @@ class Deregister(msgspec.Struct, frozen=True, array_like=True, tag="deregister")
     reason: DeregisterReason = "deregistered"
     detail: str = ""
     planned: bool | None = None
+    sender: Sender | None = None
 
 
 class SetStatus(msgspec.Struct, frozen=True, array_like=True, tag="set_status"):
@@ -85,6 +105,7 @@ class SetStatus(msgspec.Struct, frozen=True, array_like=True, tag="set_status"):
     status: Literal["ready", "not_ready", "draining", "maintenance"]
     holder: int = 0
     if_revision: int | None = None
+    sender: Sender | None = None
 
     @property
     def is_conditional(self) -> bool:
@@ -124,6 +145,24 @@ class ExpectReturn(msgspec.Struct, frozen=True, array_like=True, tag="expect_ret
     namespace: str
     service: str
     id: str
+
+
+class NoteRival(msgspec.Struct, frozen=True, array_like=True, tag="note_rival"):
+    """Command that records a request of a process that does not hold the instance. It changes no revision.
+
+    Args:
+        lease, addresses, ports: those that the request names, if any.
+        has_left: the request was a deregistration.
+    """
+
+    namespace: str
+    service: str
+    id: str
+    sender: Sender
+    lease: int = 0
+    addresses: tuple[str, ...] = ()
+    ports: tuple[Port, ...] = ()
+    has_left: bool = False
 
 
 class SetHostMaintenance(msgspec.Struct, frozen=True, array_like=True, tag="set_host_maintenance"):
@@ -526,7 +565,7 @@ class Batch(msgspec.Struct, frozen=True, array_like=True, tag="batch"):
 
 
 _HoldCommand = SetHold | SetHostMaintenance | ExpectReturn
-_InstanceCommand = Register | Deregister | SetStatus | ReportChecks | Relocate | _HoldCommand
+_InstanceCommand = Register | Deregister | SetStatus | ReportChecks | Relocate | NoteRival | _HoldCommand
 _CatalogCommand = _InstanceCommand | Guarded | Batch | SetService | DeleteService | Dismiss | MarkHost | MarkPorts
 _LeaseCommand = Grant | Revoke | Evict | Unbrake | Checkpoint
 _TokenCommand = PutToken | ReplaceToken | DropToken
@@ -550,6 +589,7 @@ SINCE: Final[dict[type, int]] = {
     MarkHost: feature_levels.MARKS,
     MarkPorts: feature_levels.MARKS,
     ExpectReturn: feature_levels.SAME_PROCESS,
+    NoteRival: feature_levels.HOLDERS,
 }
 """The feature level that each command type requires. Types not listed require the base level."""
 

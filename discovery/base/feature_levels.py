@@ -116,6 +116,8 @@ NAMED_EVENTS: Final = 16
 """The events of a container have its name and its address."""
 EPHEMERAL_EDGES: Final = 17
 """The record of an edge says whether it is ephemeral, and an edge can leave."""
+HOLDERS: Final = 17
+"""An instance records the process that registered it. One that it has replaced can no longer change it."""
 FLOOR: Final = 16
 """The level of the previous release. A peer below it is refused, and a leader raises the cluster to it at once."""
 LEVEL: Final = 17

@@ -308,12 +308,50 @@ class Verdict(msgspec.Struct, frozen=True, array_like=True):
     overdue: bool = False
 
 
+class Registrant(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """The process that holds an instance (:mod:`discovery.base.holders`).
+
+    Args:
+        source: where its registration came from, or empty if that is unknown.
+        stamp: the timestamp of that registration, if its client sends one.
+        has_rivals: other processes had claimed the ID. Edges have no more than this.
+        doubt: the instance is from a backup. ``outdated`` means that its client had changed it since.
+    """
+
+    source: str
+    stamp: int = 0
+    has_rivals: bool = False
+    doubt: Literal["", "restored", "outdated"] = ""
+
+
+class Rival(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """A process that has claimed an instance ID, and does not hold it.
+
+    Args:
+        source, addresses, ports, stamp, lease: those of its registration, as far as they are known.
+        since_ms, heard_ms: when it lost the ID, and when it last claimed it, in Unix ms.
+        has_left: it has deregistered.
+        is_probed: checks decided its health, so it may be silent while it lives.
+    """
+
+    source: str
+    addresses: tuple[str, ...]
+    ports: tuple[Port, ...]
+    stamp: int
+    lease: int
+    since_ms: int
+    heard_ms: int
+    has_left: bool = False
+    is_probed: bool = False
+
+
 class InstanceRecord(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """A stored instance: its specification, lease ID (0 if permanent) and revisions.
 
     Args:
         marked_ms: since when it has been suspect without a break, in Unix ms of the leader's wall clock. It is 0
             without a mark, and for one from before feature level 15.
+        registrant: ``None`` if no process is recorded, as before feature level 17.
     """
 
     spec: Instance
@@ -322,6 +360,7 @@ class InstanceRecord(msgspec.Struct, frozen=True, gc=False, array_like=True):
     mod_revision: int
     version: int
     marked_ms: int = 0
+    registrant: Registrant | None = None
 
 
 class Policy(msgspec.Struct, frozen=True, gc=False, array_like=True):

@@ -251,6 +251,8 @@ class RegistrationState(Renewal):
         self._attempt_key = self._attempt_key or new_idempotency_key()
         timeout_s = min(max(self.interval_s, 2.0), REGISTER_TIMEOUT_S_MAX)
         headers = {"Idempotency-Key": f"{self._attempt_key}-{status}"}  # another status makes it another request
+        if self._registered is None and (status or "status" in self._body):  # a new process ends the drain of the last
+            headers["X-Registry-New-Process"] = "true"
         path = with_lease(with_query(self.path, self._condition), self.lost_lease)
         self._sent_status = status
         self._deferred_status = None

@@ -143,18 +143,18 @@ def is_on_host(spec: Instance, host: str, address: str) -> bool:
     return address in spec.addresses or host in spec.addresses
 
 
-def is_same_process(absence: Absence | None, spec: Instance, *, names_lease: bool, replaces_status: bool) -> bool:
+def is_same_process(absence: Absence | None, spec: Instance, *, names_lease: bool, has_restarted: bool) -> bool:
     """Return whether a registration is from the process that had the instance. Both drains and crashes depend on it.
 
     Args:
         absence: ``None`` if the instance is still registered.
         names_lease: the client had the instance before. Any lease counts: it may have missed the latest response.
-        replaces_status: the registration sets the status of an existing instance.
+        has_restarted: the registration shows that by itself (:func:`discovery.base.holders.is_restart`).
     """
     if names_lease:
         return True
     if absence is None or absence.is_expected:
-        return not replaces_status
+        return not has_restarted
     return bool(absence.process) and absence.process == process_of(spec)
 
 

@@ -5,7 +5,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from discovery.base.command import Register, SetStatus
+from discovery.base.command import Register, Sender, SetStatus
 from discovery.base.model import Instance, InstanceRecord, is_host_name
 from discovery.base.reserved_keys import catalog_names
 from discovery.base.reserved_keys.agents import Caller
@@ -49,6 +49,7 @@ class InstancePlan:
     Attributes:
         affected: (label, instance) whose status :meth:`finish` derives from checks; ("", node) for a node's services.
         specs: the instances that the plan registers, by label and instance, without their health.
+        senders: the clients that register them.
         drains: whether an operator drains an instance, for those whose drain starts or ends with the plan.
         resume_after: by node, the service ID key at which the previous plan stopped. It only affects the order.
     """
@@ -56,6 +57,7 @@ class InstancePlan:
     def __init__(self, planned: PlannedCatalog, *, has_space: bool) -> None:
         self.affected: set[tuple[str, str]] = set()
         self.specs: dict[tuple[str, str], Instance] = {}
+        self.senders: dict[tuple[str, str], Sender] = {}
         self.drains: dict[tuple[str, str], bool] = {}
         self.resume_after: dict[str, str] = {}
         self._planned = planned
@@ -141,8 +143,11 @@ class InstancePlan:
         if self._has_space or location in self.specs:
             spec = located(spec, record, node)
             spec = spec if stored is None else placement.keep(spec, stored.spec, same_client=True)
-        if stored is None or replace(stored.spec, status=status) != spec or (stored.lease and location in self.specs):
-            return Register(spec, status_given=True, ttl_ms=None, ttl_given=True, join=0, holder=0, new_lease=0)
+        sender = self.senders.get(location)
+        is_changed = stored is None or replace(stored.spec, status=status) != spec
+        ends_doubt = sender is not None and stored is not None and stored.registrant and stored.registrant.doubt
+        if stored is None or is_changed or ends_doubt or (stored.lease and location in self.specs):
+            return Register(spec, True, ttl_ms=None, ttl_given=True, join=0, holder=0, new_lease=0, sender=sender)
         return None if stored.spec.status == status else SetStatus(catalog_names.NAMESPACE, *location, status)
 
 

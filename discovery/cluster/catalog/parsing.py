@@ -11,6 +11,7 @@ from typing import Any, Final
 
 import msgspec
 
+from discovery.base.command import Sender
 from discovery.base.reserved_keys import catalog_names
 from discovery.base.reserved_keys.agents import Caller
 from discovery.base.reserved_keys.catalog_records import (
@@ -49,6 +50,7 @@ class ServiceRegistration(msgspec.Struct, frozen=True):
     Args:
         address: a canonical IP address or host name; empty if the service inherits one.
         caller: the client of an agent registration.
+        sender: the same client, as the holder of the instance.
     """
 
     record: ServiceRecord
@@ -56,6 +58,7 @@ class ServiceRegistration(msgspec.Struct, frozen=True):
     port: int
     checks: tuple[CheckRecord, ...]
     caller: Caller | None = None
+    sender: Sender | None = None
 
 
 def service(

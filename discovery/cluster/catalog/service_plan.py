@@ -9,7 +9,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery.base import limits
+from discovery.base import holders, limits
 from discovery.base.access.acl import AccessTarget
 from discovery.base.command import Deregister, DeregisterReason, Register
 from discovery.base.model import Instance, Port
@@ -82,6 +82,8 @@ def put_service(
             catalog.access, spec, catalog.plan.store.instance(spec.namespace, record.label, instance)
         )
     catalog.instances.specs[record.label, instance] = replace(spec, id=instance)
+    if registration.sender is not None:
+        catalog.instances.senders[record.label, instance] = registration.sender
     catalog.instances.affected.add((record.label, instance))
     _write_service(catalog, record, previous)
     may_take_over = previous is None and catalog.plan.has_mirrors
@@ -95,14 +97,29 @@ def put_service(
     named = {check.id for check in registration.checks}
     if mirror is not None:
         _keep_health(catalog, record, mirror, named)
-    for check in catalog.planned.checks_of(record.label, instance) if replace_checks else ():
-        if check.id not in named and check.kind != MAINTENANCE:
+    # A replaced client can no longer report its checks, so they would fail its successor.
+    replaced_origin = "" if previous is None else _replaced_origin(catalog, record, previous)
+    for check in catalog.planned.checks_of(record.label, instance) if replace_checks or replaced_origin else ():
+        is_dropped = replace_checks or check.origin == replaced_origin
+        if is_dropped and check.id not in named and check.kind != MAINTENANCE:
             check_plan.delete_check(catalog, check)
     if previous is not None and targets_are_limited(catalog.plan.key, catalog.access):
         stored = catalog.plan.instance(record.label, instance)
         if stored is not None and stored.spec.addresses != spec.addresses:  # its other checks stay
             for check in catalog.planned.checks_of(record.label, instance):
                 check_plan.authorize_target(catalog, check)
+
+
+def _replaced_origin(catalog: CatalogPlan, record: ServiceRecord, previous: ServiceRecord) -> str:
+    """Return the origin of the client whose service a registration from another source moves, or an empty string."""
+    location = record.label, instance_of(record)
+    sender = catalog.instances.senders.get(location)
+    if sender is None or not sender.source:
+        return ""
+    stored = catalog.plan.instance(*location)
+    if stored is None or stored.registrant is None or stored.registrant.source in ("", sender.source):
+        return ""
+    return previous.origin if holders.has_moved(stored.spec, catalog.instances.specs[location]) else ""
 
 
 def _keep_health(catalog: CatalogPlan, record: ServiceRecord, mirror: Instance, registered: Collection[str]) -> None:

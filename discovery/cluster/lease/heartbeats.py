@@ -19,6 +19,7 @@ from typing import Any, Final
 import msgspec
 
 from discovery.base import limits
+from discovery.base.command import Sender
 from discovery.base.errors import InvalidInput, NotApplied, OutcomeUnknown, Overloaded, RegistryError
 from discovery.base.model import InstanceRecord
 from discovery.cluster.lease.batcher import Batcher
@@ -30,8 +31,9 @@ from discovery.cluster.lease.remaining import RemainingTimes
 from discovery.cluster.store import Store
 
 PERMANENT: Final = 0  # the instance has no lease
-MISSING: Final = -1  # the instance or lease does not exist
-CONFLICT: Final = -2  # the instance is registered with another lease
+MISSING: Final = -1  # the instance or lease does not exist, or the client must register again
+CONFLICT: Final = -2  # another process holds the instance
+_REFUSALS: Final = {"register": MISSING, "replaced": CONFLICT}
 _NOT_RENEWED: Final = frozenset({PERMANENT, MISSING, CONFLICT})
 
 BATCH_S: Final = 0.01  # interval between forwarded batches, unless BATCH_THRESHOLD is reached
@@ -42,8 +44,11 @@ KIND: Final = "heartbeat"
 RELAY_KIND: Final = "heartbeat-relay"
 RELAY_CONTACT_MS: Final = 500  # a voter without a leader hears from its peers with every pre-vote attempt
 
-Beat = tuple[str, str, str, int]
-"""Namespace, service, instance ID and the client's lease (0 for any). With empty names, it renews the lease itself."""
+Beat = tuple[str, str, str, int | Sender]
+"""Namespace, service, instance ID, and the client: its lease, 0 for any, or from feature level 17 its description.
+
+With empty names, it renews the lease itself.
+"""
 Records = Sequence[InstanceRecord | None]
 _Send = Callable[[float], Awaitable[bytes]]  # sends a batch, with this timeout
 
@@ -60,7 +65,7 @@ class HeartbeatResult(msgspec.Struct, frozen=True):
     Args:
         renewed: number of successful heartbeats, including those for permanent instances.
         missing: (namespace, service, ID) of instances that are not registered and must register again.
-        conflict: instances that are now held by another lease.
+        conflict: instances that are now held by another process.
         ttls: the TTL in ms for each item, in order; ``None`` if it is permanent or was not renewed.
     """
 
@@ -79,6 +84,16 @@ def summary(items: Sequence[Beat], results: Sequence[int]) -> HeartbeatResult:
     ttls = [result if result > 0 else None for result in results]
     renewed = len(results) - len(missing) - len(conflict)
     return HeartbeatResult(renewed, missing, conflict, ttls)
+
+
+def refusal(store: Store, record: InstanceRecord, client: int | Sender) -> int | None:
+    """Return the result of a heartbeat that must not renew an instance, or ``None``."""
+    if isinstance(client, Sender):
+        return _REFUSALS.get(store.holders(record).on_heartbeat(client))
+    if client and client != record.lease:
+        # A restore may bring back the client's earlier lease. MISSING makes the client register again.
+        return MISSING if store.is_restored_lease(record.lease) else CONFLICT
+    return None
 
 
 class _Renewal(msgspec.Struct):
@@ -209,14 +224,13 @@ class HeartbeatService:
             namespace, _, _, holder = item
             if record is not None:
                 lease = record.lease
-                if holder and holder != lease:
-                    # A restore may bring back the client's earlier lease. MISSING makes the client register again.
-                    results.append(MISSING if self._store().is_restored_lease(lease) else CONFLICT)
+                if refused := refusal(self._store(), record, holder):
+                    results.append(refused)
                     continue
                 if not lease:
                     results.append(PERMANENT)
                     continue
-            elif namespace:
+            elif namespace or isinstance(holder, Sender):
                 results.append(MISSING)
                 continue
             else:  # the heartbeat is for the lease itself
@@ -409,7 +423,10 @@ class HeartbeatService:
 
     def _leases(self, items: Sequence[Beat]) -> Iterator[int]:
         for item, record in zip(items, self._store().records(items), strict=True):
-            yield _HOLDER(item) if record is None else record.lease
+            if record is not None:
+                yield record.lease
+            elif isinstance(lease := _HOLDER(item), int):
+                yield lease
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
         task = self._loop.create_task(work)

@@ -29,6 +29,7 @@ _POSITIONED_INSTANCE_FIELDS: Final = Instance.__struct_fields__.index("mirror")
 _MIRRORED_INSTANCE_FIELDS: Final = Instance.__struct_fields__.index("follows_host")
 _FOLLOWING_INSTANCE_FIELDS: Final = Instance.__struct_fields__.index("declared")
 _MARKED_INSTANCE_FIELDS: Final = Instance.__struct_fields__.index("doubt")
+_MARKED_RECORD_FIELDS: Final = InstanceRecord.__struct_fields__.index("registrant")
 _HELD_FIELDS: Final = Declared.__struct_fields__.index("is_inactive")
 _BASIC_TOKEN_FIELDS: Final = Token.__struct_fields__.index("creator")
 
@@ -53,8 +54,10 @@ def canonical_record(record: InstanceRecord) -> Any:
     if spec.declared is not None and not spec.is_inactive:
         spec = replace(spec, declared=astuple(spec.declared)[:_HELD_FIELDS])
         record = replace(record, spec=spec)
-    if spec.doubt or record.marked_ms:
+    if record.registrant is not None:
         return record
+    if spec.doubt or record.marked_ms:
+        return astuple(record)[:_MARKED_RECORD_FIELDS]
     if spec.declared or spec.status_is_reported or spec.marks:
         fields = astuple(spec)[:_MARKED_INSTANCE_FIELDS]
     elif spec.follows_host:

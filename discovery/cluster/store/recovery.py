@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from discovery.cluster.store.apply import restore
+from discovery.cluster.store.apply import restore, restored_holders
 from discovery.cluster.store.snapshot import reader
 from discovery.cluster.store.snapshot.backup import restored_serial
 from discovery.cluster.store.store import Store
@@ -28,6 +28,7 @@ def with_new_history(store: Store, history: str, now_ms: int) -> Store:
     for lease_id, lease in leases.items():
         leases[lease_id] = replace(lease, remaining_ms=None)
     restore.mark_leases(tables)
+    restored_holders.doubt_recovered(tables, now_ms)
     if tables.audit.last_id:  # otherwise the feature level may be too low
         origin = f"from revision {store.revision}{lineage.describe(store.history)}"
         tables.audit.add(now_ms, "recover", "cluster", "recovered", history, origin)

@@ -162,7 +162,7 @@ class _Applier:
         spec = tables.interner.instance(record.spec, change.namespace, change.service, [])
         if record.spec.marks:  # the interner drops them, because no registration may set one
             spec = marks.with_marks_of(spec, record.spec)
-        record = msgspec.structs.replace(record, spec=spec)
+        record = msgspec.structs.replace(record, spec=spec, registrant=tables.interner.registrant(record.registrant))
         old = tables.catalog.instance(change.namespace, change.service, change.name)
         tables.catalog.put_instance(record)
         if old is not None and old.lease != record.lease:

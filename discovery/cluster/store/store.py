@@ -19,6 +19,7 @@ import msgspec
 from discovery.base import command as commands
 from discovery.base import feature_levels, limits
 from discovery.base.command import Command, Failure, Idempotency, LeaseEffect, Meta, Result
+from discovery.base.holders import Holders
 from discovery.base.model import (
     Change,
     ChangeSet,
@@ -41,6 +42,7 @@ from discovery.cluster.store.apply import (
     catalog,
     check_results,
     drains,
+    holders,
     holds,
     intents,
     kv,
@@ -65,6 +67,7 @@ from discovery.cluster.store.tables.idempotency import is_essential, is_read_onl
 from discovery.cluster.store.tables.instance_index import Names
 from discovery.cluster.store.tables.leases import LeaseRecord
 from discovery.cluster.store.tables.losses import Crashes, Loss
+from discovery.cluster.store.tables.rivals import Rivals
 from discovery.cluster.store.tables.state import Tables
 
 
@@ -88,6 +91,7 @@ _HANDLERS: Final[dict[type, Callable[[ApplyContext, Any], Result]]] = {
     commands.SetHold: holds.set_hold,
     commands.SetHostMaintenance: holds.set_host_maintenance,
     commands.ExpectReturn: holds.expect_return,
+    commands.NoteRival: holders.note_rival,
     commands.MarkHost: marks.mark_host,
     commands.MarkPorts: marks.mark_ports,
     commands.ReportChecks: check_results.report_checks,
@@ -318,6 +322,15 @@ class Store:
     def records(self, names: Sequence[tuple[str, str, str, Any]]) -> list[InstanceRecord | None]:
         """Look up many instances. The first three fields of each tuple name the instance."""
         return self._tables.catalog.records(names)
+
+    def holders(self, record: InstanceRecord) -> Holders:
+        """Return an instance with the processes that have claimed its ID. Edges do not have its rivals."""
+        return self._tables.holders(record)
+
+    @property
+    def rivals(self) -> Rivals:
+        """The rivals of all instances. The table is live and must not be modified. Edges do not have this."""
+        return self._tables.rivals
 
     def instances(self, namespace: str, service: str) -> Mapping[str, InstanceRecord]:
         """Return a live view of the service's instances by ID, in no particular order."""

@@ -11,9 +11,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery.base import limits
-from discovery.base.command import Batch, Deregister, Register, SetStatus
-from discovery.base.model import Change, Instance, InstanceRecord, KeyRecord
+from discovery.base import holders, limits
+from discovery.base.command import Batch, Deregister, Register, Sender, SetStatus
+from discovery.base.model import Change, Instance, InstanceRecord, KeyRecord, Registrant
 from discovery.base.traffic import checked, holds, removals
 from discovery.cluster.store import Store
 from discovery.host.agent import entries
@@ -39,6 +39,8 @@ def is_tracked(entry: Entry | None) -> bool:
 
 def after_command(before: Row, command: InstanceCommand, store: Store) -> Row | None:
     """Return a native instance's row after a command, or ``None`` if only the cluster can decide on that."""
+    if _may_be_from_rival(before, command):
+        return None
     if isinstance(command, SetStatus):
         return _set_status(before, command)
     committed = None if before.copy is None or before.must_remove else before.copy.instance
@@ -48,6 +50,17 @@ def after_command(before: Row, command: InstanceCommand, store: Store) -> Row | 
     if isinstance(command, Deregister):
         return _deregister(before, command)
     return _register(before, command, committed, store)
+
+
+def _may_be_from_rival(before: Row, command: InstanceCommand) -> bool:
+    """Return whether a command would take the holder out of service, although a replaced process may have sent it."""
+    sender = command.sender
+    if sender is None or command.if_revision is not None:
+        return False
+    if isinstance(command, Register) and holders.offers_instance(command):
+        return False
+    names_lease = before.entry is not None and 0 != command.holder == before.entry.lease
+    return not names_lease and before.may_be_rival(sender.source)
 
 
 def _register(before: Row, command: Register, committed: InstanceRecord | None, store: Store) -> Row | None:
@@ -76,13 +89,26 @@ def _register(before: Row, command: Register, committed: InstanceRecord | None, 
     else:
         record = _new_record(spec, store.revision, command.new_lease)
 
+    sender = command.sender
+    if sender is not None:
+        record = replace(record, registrant=_registrant(previous, command, sender))
     entry = Entry(record, ttl_ms or 0, probes_host=entries.probes_host(store, spec.host, spec))
     if entry.is_container and not is_tracked(entry):  # a hook would not say when the address is given away
         return None
     can_name_lease = entry.ttl_ms > 0 and not holds.process_of(spec)  # a client with a stamp cannot
-    is_new = not command.holder and (before.follows_removal or can_name_lease)
+    has_restarted = can_name_lease and (previous is None or before.is_new_process)
+    if sender is not None and not has_restarted:
+        replaces_status = can_name_lease and command.status_given
+        has_restarted = holders.is_restart(previous, command, sender, replaces_status=replaces_status)
+    is_new = not command.holder and (before.follows_removal or has_restarted)
     is_conditional = command.if_revision is not None
     return replace(before, declared=entry, is_status=False, is_conditional=is_conditional, is_new_process=is_new)
+
+
+def _registrant(previous: InstanceRecord | None, command: Register, sender: Sender) -> Registrant:
+    registrant, _ = holders.after_registration(previous, (), command, sender, now_ms=0)
+    had_rivals = previous is not None and previous.registrant is not None and previous.registrant.has_rivals
+    return replace(registrant, has_rivals=registrant.has_rivals or had_rivals)
 
 
 def _new_record(spec: Instance, revision: int, lease: int = 0) -> InstanceRecord:
@@ -103,7 +129,7 @@ def _deregister(before: Row, command: Deregister) -> Row | None:
     was_planned = earlier is not None and removals.is_planned(earlier.reason, earlier.detail, earlier.planned)
     if is_about_successor or was_planned:
         return after
-    stop = replace(command, holder=copy.lease, if_revision=None) if copy.lease else None
+    stop = replace(command, holder=copy.lease, if_revision=None, sender=None) if copy.lease else None
     return replace(after, must_remove=True, stop=stop, is_stopped=True)
 
 
@@ -131,5 +157,8 @@ def after_batch(view: Store, batch: Batch, agent: str, name: Name) -> Entry | No
     for command in batch.instances:  # the keys show a removal, and the status follows from the checks
         if isinstance(command, Register):
             record = _new_record(command.instance, revision)
+            if command.sender is not None:
+                previous = view.instance(*location_of(command))
+                record = replace(record, registrant=_registrant(previous, command, command.sender))
             changes.append(Change("put", "instance", *location_of(command), record))
     return entries.read(view.layered(changes, {}), agent, name)

@@ -108,6 +108,12 @@ class Row(msgspec.Struct, frozen=True, omit_defaults=True):
         latest = self.declared or self.copy
         return latest is not None and latest.is_container
 
+    def may_be_rival(self, source: str) -> bool:
+        """Return whether a request may be from a process that its entry has replaced. Only the cluster knows those."""
+        record = None if self.entry is None else self.entry.instance
+        registrant = None if record is None else record.registrant
+        return registrant is not None and registrant.has_rivals and registrant.source != source
+
     @property
     def is_owed(self) -> bool:
         """Whether the registry lacks a registration or a removal."""

@@ -33,6 +33,7 @@ from discovery.api.local_clients import (
     require_waiting_client,
     save,
 )
+from discovery.api.request import senders
 from discovery.api.request.context import Call
 from discovery.api.request.router import Endpoint
 from discovery.base.errors import OutcomeUnknown
@@ -177,7 +178,7 @@ async def _report(verb: str, host: RecordKeeper, handler: Handler, call: Call) -
             if name in host.record.unsettled:
                 show_if_stale()
             response = await _until_outage(host, handler, call, show_in_outage)
-            if response.status < 300:
+            if response.status < 300 and not senders.was_ignored(response):
                 note("host")
         if not (has_failed(response.status) and may_speak_for(host, call, name)):
             return response
@@ -234,6 +235,8 @@ async def _deregister_service(host: RecordKeeper, handler: Handler, call: Call) 
     if not (host.is_cut_off and may_withdraw(is_outage=True)):
         async with client_requests.requesting(host, name):
             response = await _until_outage(host, handler, call, withdraw_in_outage)
+        if senders.was_ignored(response):
+            return response
         current = host.record.row(name)
         is_still_shown = host.is_stale and current.entry is not None
         if response.status < 300 and (current.is_owed or is_still_shown):

@@ -4,7 +4,7 @@
 of its local clients then treat it like a native request.
 """
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Final
 from urllib.parse import parse_qsl
@@ -15,14 +15,15 @@ from msgspec.structs import replace
 from discovery.api.agents import holds, instance_status
 from discovery.api.handlers import instances
 from discovery.api.http.body import read_body
+from discovery.api.request import loopback, senders
 from discovery.api.request.context import Call
 from discovery.api.request.facts import Fact
 from discovery.api.request.router import Endpoint, Route
 from discovery.api.schema import codec, requests
-from discovery.base import limits
+from discovery.base import holders, limits
 from discovery.base.access.acl import AccessTarget
-from discovery.base.command import Deregister, ExpectReturn, SetHold, SetStatus
-from discovery.base.errors import Conflict, NotFound, PreconditionFailed, RegistryError, Unavailable
+from discovery.base.command import Deregister, ExpectReturn, Register, Sender, SetHold, SetStatus
+from discovery.base.errors import Conflict, HolderConflict, NotFound, PreconditionFailed, RegistryError, Unavailable
 from discovery.base.model import InstanceRecord
 from discovery.base.reserved_keys import catalog_names
 from discovery.base.traffic.holds import withholding
@@ -32,6 +33,8 @@ from discovery.integrations.eureka import fetches, formats, mapping, refusals, u
 _BASES: Final = ("/eureka/", "/eureka/v2/", "/eureka/namespaces/{namespace}/")
 _LOST_LEASE: Final = 1  # a registration that names any lease counts as the same process, and so keeps a drain
 _METADATA_ATTEMPTS: Final = 5
+# Two registrations of one process can swap places. A timestamp that is much older means that a clock was set back.
+_OVERTAKEN_MS_MAX: Final = 30_000
 
 Handler = Callable[[Call], Awaitable[web.StreamResponse]]
 
@@ -59,49 +62,84 @@ async def _current(call: Call) -> InstanceRecord:
 
 
 async def register(call: Call) -> web.StreamResponse:
-    """Register an instance. The client counts as the holder of its lease, so an operator's drain stays."""
+    """Register an instance. A process that may not have the ID gets 204 too, because any error makes it try again."""
     _, body, is_drained, is_relayed = _registration(call)
     registration = requests.decoded_registration(*_location(call), body, lambda: call.caller)
     registration = replace(registration, is_relayed=is_relayed)
     await call.registry.barrier()
     record = call.store.instance(*_location(call))
-    holder = 0 if record is None else record.lease
-    command = await instances.register_command(call, registration, holder, None)
+    command = await instances.register_command(call, registration, 0, None)
+    sender = Sender(senders.source_of(call), mapping.dirty_ms(body["meta"]), can_wait=True)
+    command = replace(command, sender=sender)
+    if record is not None and not holders.is_successor(record, command, sender):
+        command = _repeated(command, record)
 
-    stored = {} if record is None else dict(record.spec.meta)
-    if record is not None and record.lease and mapping.DIRTY in stored:
-        meta = body["meta"]
-        if 0 < mapping.dirty_ms(meta) < mapping.dirty_ms(stored):  # a later registration has overtaken this one
-            command = replace(command, instance=record.spec, status_given=False)
-        elif meta | {mapping.DIRTY: stored[mapping.DIRTY]} == stored:  # a new timestamp alone must wake no watcher
-            command = replace(command, instance=replace(command.instance, meta=record.spec.meta))
-
-    if is_drained:
-        await call.write(SetHold(*_location(call), "drain", "expect"))
-        # Naming a lease keeps the drain of a permanent instance. For an absent one, it would hide a crash.
-        await call.write_and_wait(command if record is None else replace(command, holder=holder or _LOST_LEASE))
-    else:
-        await call.write_and_wait(command)
+    try:
+        if is_drained:
+            senders.require_not_replaced(call, record)
+            await call.write(SetHold(*_location(call), "drain", "expect"))
+            if record is not None:  # naming a lease keeps the drain; for an absent instance, it would hide a crash
+                command = replace(command, holder=command.holder or _LOST_LEASE)
+        result = await senders.register(call, command)
+    except HolderConflict:
+        return _unchanged(call, 204)
+    await call.registry.visible(result)
     return call.responses.build(204, None, "")
 
 
+def _repeated(command: Register, record: InstanceRecord) -> Register:
+    """Return a registration of the process that has the instance. It keeps its lease, and an operator's drain."""
+    command = replace(command, holder=record.lease)
+    stored = dict(record.spec.meta)
+    meta = dict(command.instance.meta)
+    if not record.lease or mapping.DIRTY not in stored:
+        return command
+    age_ms = _stamp_of(record, stored) - mapping.dirty_ms(meta)
+    if mapping.dirty_ms(meta) and 0 < age_ms <= _OVERTAKEN_MS_MAX:
+        return replace(command, instance=record.spec, status_given=False, sender=None)
+    if meta | {mapping.DIRTY: stored[mapping.DIRTY]} == stored:  # a new timestamp alone must wake no watcher
+        return replace(command, instance=replace(command.instance, meta=record.spec.meta))
+    return command
+
+
+def _stamp_of(record: InstanceRecord, meta: Mapping[str, str]) -> int:
+    """Return the timestamp of the latest registration."""
+    return (record.registrant and record.registrant.stamp) or mapping.dirty_ms(meta)
+
+
 async def heartbeat(call: Call) -> web.StreamResponse:
-    """Renew the lease of an instance. A 404 makes the client register again."""
+    """Renew the lease of an instance. A 404 makes the client register again, so a replaced one gets 200."""
     query = _query(call)
+    names = _location(call)
     dirty_ms = mapping.timestamp_ms(query.get("lastDirtyTimestamp"))
-    if (await call.registry.heartbeat([(*_location(call), 0)])).missing:
+    result = await senders.renew(call, [(*names, 0)], (call.store.instance(*names),), dirty_ms)
+    if result.missing:
         await _expect_return(call, dirty_ms)
         raise NotFound("no such instance")
-    if (record := call.store.instance(*_location(call))) is not None:
-        meta = dict(record.spec.meta)
-        known = (None, mapping.reported_status(meta), mapping.shown_status(record.spec, meta))
-        if mapping.DIRTY not in meta or (dirty_ms > mapping.dirty_ms(meta) and query.get("status") not in known):
-            raise NotFound("the client's latest registration is missing")
-        if record.spec.follows_host and _is_from_another_address(call, record):
-            raise NotFound("the instance got the address of the host that copied it")
+    if result.conflict:
+        return _unchanged(call)
+    record = call.store.instance(*names)
+    if record is not None and _is_outdated(call, record, dirty_ms, query.get("status")):
+        raise NotFound("the client's latest registration is missing")
     response = call.responses.build(200, None, "")
     response.body = b""  # lets the server serialize it, which is cheaper
     return response
+
+
+def _unchanged(call: Call, status: int = 200) -> web.StreamResponse:
+    return call.responses.build(status, None, "", {loopback.NOTE: senders.REPLACED_NOTE})
+
+
+def _is_outdated(call: Call, record: InstanceRecord, dirty_ms: int, status: str | None) -> bool:
+    """Return whether a heartbeat shows that its client has registered something else than the stored instance."""
+    meta = dict(record.spec.meta)
+    if mapping.DIRTY not in meta or (record.spec.follows_host and _is_from_another_address(call, record)):
+        return True
+    if dirty_ms in (0, _stamp_of(record, meta)):
+        return False
+    if dirty_ms > _stamp_of(record, meta) and call.store.is_restored_lease(record.lease):
+        return True  # the backup may be from before feature level 17, and so name no holder
+    return status not in (None, mapping.reported_status(meta), mapping.shown_status(record.spec, meta))
 
 
 def _is_from_another_address(call: Call, record: InstanceRecord) -> bool:
@@ -124,8 +162,13 @@ async def _expect_return(call: Call, dirty_ms: int) -> None:
 
 
 async def cancel(call: Call) -> web.StreamResponse:
-    """Deregister an instance."""
-    if not (await call.write_and_wait(Deregister(*_location(call)))).deleted:
+    """Deregister an instance. A replaced process gets 200, because its own registration is gone."""
+    try:
+        result = await senders.deregister(call, Deregister(*_location(call), sender=senders.sender_of(call)))
+    except HolderConflict:
+        return _unchanged(call)
+    await call.registry.visible(result)
+    if not result.deleted:
         raise NotFound("no such instance")
     return call.responses.build(200, None, "")
 
@@ -135,7 +178,8 @@ async def override(call: Call) -> web.StreamResponse:
     is_up = mapping.status_name("value", _query(call).get("value", "")) == "UP"
     if is_up and withholding((await _current(call)).spec):
         return await _end_drain(call)
-    return await _set_status(call, SetStatus(*_location(call), "ready" if is_up else "draining"))
+    sender = senders.sender_of(call, mapping.timestamp_ms(_query(call).get("lastDirtyTimestamp")))
+    return await _set_status(call, SetStatus(*_location(call), "ready" if is_up else "draining", sender=sender))
 
 
 async def end_override(call: Call) -> web.StreamResponse:
@@ -169,6 +213,7 @@ async def update_metadata(call: Call) -> web.StreamResponse:
         meta = dict(record.spec.meta)
         if mapping.DIRTY not in meta or record.spec.is_mirrored:
             raise Conflict("this instance was not registered by a Eureka client: change its metadata at its source")
+        senders.require_not_replaced(call, record)
         spec = replace(record.spec, meta=mapping.updated_meta(record.spec, _query(call)))
         tracker_meta.authorize(call.access, spec, record)
         try:

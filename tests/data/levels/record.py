@@ -333,7 +333,25 @@ class Recorder:
         prefix = self.pick("", "s", entry.folder, entry.prefix[:-1], entry.prefix)
         return self.pick(*[c.Put(key, b"1")] * 4, c.Delete(prefix, True), c.Txn((), (c.Get(prefix, True),), ()))
 
+    def holder_command(self):
+        """Return a request of one of a few processes, most of which want the same ID."""
+        pick = self.pick
+        name = pick(self.name(), *[(*SERVICES[0], "shared")] * 4)
+        address = pick("10.0.0.1", "10.0.0.2", "10.0.0.3")
+        sender = c.Sender(pick(address, address, ""), pick(0, 0, 1, 2), pick(False, False, True), pick(False, True))
+        registration = self.register()
+        spec = Instance(*name, (address,), status=pick("ready", "ready", "not_ready"))
+        return pick(
+            *[replace(registration, instance=spec, sender=sender)] * 4,
+            c.Batch(c.Guards(), instances=(c.Register(spec, True, None, True, 0, 0, 0, sender=sender),)),
+            c.Deregister(*name, sender=sender),
+            c.SetStatus(*name, pick(*STATUSES), sender=sender),
+            c.NoteRival(*name, sender, pick(0, self.lease()), pick((), (address,)), has_left=pick(False, True)),
+        )
+
     def command(self):
+        if self.level >= feature_levels.HOLDERS and self.random.random() < 0.2:
+            return self.holder_command()
         if self.level >= feature_levels.ACTIVE_HOSTS and self.random.random() < 0.04:
             return self.active_host_command()
         if self.level >= feature_levels.SERVICE_ADDRESSES and self.random.random() < 0.04:

@@ -11,7 +11,7 @@ from discovery.base.command import Command, Failure, Idempotency, Meta, Put, Sta
 from discovery.base.model import Instance, Lease
 from discovery.base.reserved_keys.agents import NEW_CLUSTER, SETTINGS_KEY, ClusterSettings
 from discovery.cluster.feed.frames import Sample
-from discovery.cluster.lease.heartbeats import CONFLICT, MISSING, PERMANENT, Beat, HeartbeatResult, Records, summary
+from discovery.cluster.lease.heartbeats import MISSING, PERMANENT, Beat, HeartbeatResult, Records, refusal, summary
 from discovery.cluster.raft.protocol.status import MemberStatus, RaftStatus
 from discovery.cluster.registry.readiness import Problem
 from discovery.cluster.registry.waiters import ChangeNotifier
@@ -111,12 +111,12 @@ class MemoryRegistry:
             raise self.failure
         return summary(items, [self._beat(*item) for item in items])
 
-    def _beat(self, namespace: str, service: str, id: str, holder: int) -> int:
+    def _beat(self, namespace: str, service: str, id: str, holder: Any) -> int:
         record = self.store.instance(namespace, service, id)
         if record is None:
             return MISSING
-        if holder and holder != record.lease:
-            return CONFLICT
+        if refused := refusal(self.store, record, holder):
+            return refused
         lease = self._renew(record.lease)
         return PERMANENT if lease is None else lease.ttl_ms
 

@@ -12,6 +12,7 @@ from urllib.parse import unquote
 import uvloop
 
 from discovery.api.app import ApiSettings
+from discovery.api.request.senders import NEW_PROCESS
 from discovery.base import errors, model
 from discovery.base.command import Command, Failure, Register, Revoke, TxnDone, Written
 from discovery.client.protocol import API, Response
@@ -41,9 +42,11 @@ class _Pipe(asyncio.Transport):
         self._received = b""
         server.connection_made(self)
 
-    def send(self, method: str, target: str, body: bytes) -> asyncio.Future[Response]:
+    def send(self, method: str, target: str, body: bytes, headers: str = "") -> asyncio.Future[Response]:
         self._response: asyncio.Future[Response] = asyncio.get_running_loop().create_future()
-        head = f"{method} {target} HTTP/{self.version}\r\nHost: 127.0.0.1\r\nContent-Length: {len(body)}\r\n\r\n"
+        head = (
+            f"{method} {target} HTTP/{self.version}\r\nHost: 127.0.0.1\r\n{headers}Content-Length: {len(body)}\r\n\r\n"
+        )
         self._server.data_received(head.encode() + body)
         return self._response
 
@@ -113,7 +116,12 @@ class TimedRegistry(MemoryRegistry):
         self.loop.close()
 
     def send(
-        self, method: str, path: str, body: bytes | None, read_body: Callable[[Any], bytes] | None = None
+        self,
+        method: str,
+        path: str,
+        body: bytes | None,
+        read_body: Callable[[Any], bytes] | None = None,
+        headers: Mapping[str, str] | None = None,
     ) -> Response:
         """Serve one request, unless ``failures`` has a status for it. A watch needs ``read_body``."""
         self.expire()
@@ -126,7 +134,8 @@ class TimedRegistry(MemoryRegistry):
             response = self.loop.run_until_complete(self._watch(path))
             response = replace(response, body=read_body(io.BytesIO(response.body))) if response.ok else response
         else:
-            response = self._read(path) if method == "GET" else self._serve(method, path, body or b"")
+            announcement = f"{NEW_PROCESS}: true\r\n" if str(NEW_PROCESS) in (headers or {}) else ""
+            response = self._read(path) if method == "GET" else self._serve(method, path, body or b"", announcement)
         self.after_request(request)
         return response
 
@@ -136,13 +145,13 @@ class TimedRegistry(MemoryRegistry):
             self._reads[key] = self._serve("GET", re.sub(r"\blimit=\d{2,}", f"limit={PAGE_SIZE}", path), b"")
         return self._reads[key]
 
-    def _serve(self, method: str, target: str, body: bytes) -> Response:
-        response = self.loop.run_until_complete(self._exchange(method, target, body))
+    def _serve(self, method: str, target: str, body: bytes, headers: str = "") -> Response:
+        response = self.loop.run_until_complete(self._exchange(method, target, body, headers))
         assert response.status != 500, response.body
         return response
 
-    async def _exchange(self, method: str, target: str, body: bytes) -> Response:
-        return await self._pipe.send(method, target, body)
+    async def _exchange(self, method: str, target: str, body: bytes, headers: str = "") -> Response:
+        return await self._pipe.send(method, target, body, headers)
 
     async def _watch(self, target: str) -> Response:
         with closing(_WatchPipe(self._server())) as pipe:

@@ -86,7 +86,8 @@ class Server:
             return False
         worker = self.random.choice(runnable)
         if (request := worker.request) is not None:
-            worker.request, worker.response = None, self.registry.send(request.method, request.path, request.body)
+            worker.request = None
+            worker.response = self.registry.send(request.method, request.path, request.body, headers=request.headers)
             return True
         try:
             step, worker.response = worker.operation.send(worker.response), None

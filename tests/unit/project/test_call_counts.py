@@ -10,14 +10,14 @@ from harness.bench import call_counts
 
 # Calls of the product's functions per request.
 BUDGETS = {
-    "heartbeat": 180,
+    "heartbeat": 185,
     "list": 73,
     "key write": 364,
-    "registration": 668,
+    "registration": 684,
     "Consul health list": 83,
     "Consul KV put": 407,
     "Consul TTL update": 540,
-    "Consul catalog registration": 926,
+    "Consul catalog registration": 930,
     "DNS cache hit": 4,
     "DNS cache miss": 38,
 }

@@ -1,7 +1,7 @@
 """Catalog commands: register, deregister, set status, relocate, and service settings.
 
-The *holder* of an instance is the lease with which its client registered it. An *implicit* lease was created by a
-registration and ends with its last instance. What operators want for an instance is in :mod:`.intents`.
+An *implicit* lease was created by a registration and ends with its last instance. Which process may change an instance
+is in :mod:`.holders`, and what operators want for it is in :mod:`.intents`.
 Below feature level 14, the handlers in :mod:`.drains` replace those for instances.
 
 Failure texts are replicated state and must not change; :mod:`discovery.cluster.store.failure_text` rewords them for
@@ -27,11 +27,12 @@ from discovery.base.command import (
     SetStatus,
 )
 from discovery.base.errors import FieldError
-from discovery.base.model import Instance, InstanceRecord, Service, ServiceRecord, lease_text
+from discovery.base.holders import is_restart
+from discovery.base.model import Instance, InstanceRecord, Registrant, Service, ServiceRecord, lease_text
 from discovery.base.traffic import checked, marks, placement, removals
 from discovery.base.traffic.holds import NO_INTENT, Intent, own
 from discovery.base.validation import instance_rules, name_rules, number_rules, service_rules
-from discovery.cluster.store.apply import holds, intents
+from discovery.cluster.store.apply import holders, holds, intents
 from discovery.cluster.store.apply.context import ApplyContext, check_revision, invalid, limit_reached, unknown_lease
 from discovery.cluster.store.apply.quotas import Growth, fits_any_registration
 from discovery.cluster.store.tables.catalog import ServiceState
@@ -60,6 +61,9 @@ def register(ctx: ApplyContext, command: Register) -> Result:
     refusal = registration_refusal(ctx, command, state, record)
     if refusal is not None:
         return refusal
+    sender = holders.sender_of(ctx, command)
+    if record is not None and sender is not None and ctx.tables.holders(record).refuses(command, sender, ctx.wall_ms):
+        return holders.replaced(record)
     lease = resolve_lease(ctx, command, state, record)
     if isinstance(lease, Failure):
         return lease
@@ -68,11 +72,12 @@ def register(ctx: ApplyContext, command: Register) -> Result:
     replaces_status = record is not None and command.status_given
     if record is not None and not (record.lease or lease.id) and ctx.level >= feature_levels.CHECKED_FIRST:
         replaces_status = False  # without a lease, nothing tells a new process from a repeated request
-    spec, intent = _with_holds(ctx, spec, command.holder, replaces_status=replaces_status)
+    spec, intent = _with_holds(ctx, spec, command, record, replaces_status=replaces_status)
     if record is not None and record.spec.marks:
         spec = _with_marks(command, spec, record, lease.id)
 
     if record is not None and is_unchanged(ctx, record, spec, lease):
+        record = holders.confirm(ctx, record, holders.take_over(ctx, record, command, sender))
         result = renew(ctx, ctx.put_marks(record, spec), lease)
     else:
         if refusal := quota_refusal(ctx, record, spec, lease.id):
@@ -82,7 +87,8 @@ def register(ctx: ApplyContext, command: Register) -> Result:
         detail = event_detail(command, record, spec)
         has_new_lease = record is None or record.lease != lease.id
         is_new_process = ctx.tables.base > 0 and has_new_lease and not command.holder
-        result = put_instance(ctx, record, spec, lease, detail, is_new_process=is_new_process)
+        registrant = holders.take_over(ctx, record, command, sender)
+        result = put_instance(ctx, record, spec, lease, detail, registrant, is_new_process=is_new_process)
 
     # The intent is saved last, because a refused command must change nothing.
     if intent is not NO_INTENT:
@@ -90,14 +96,19 @@ def register(ctx: ApplyContext, command: Register) -> Result:
     return result
 
 
-def _with_holds(ctx: ApplyContext, spec: Instance, holder: int, *, replaces_status: bool) -> tuple[Instance, Intent]:
+def _with_holds(
+    ctx: ApplyContext, spec: Instance, command: Register, old: InstanceRecord | None, *, replaces_status: bool
+) -> tuple[Instance, Intent]:
     """Return a registered instance as it is served, and the intent that is left for it. Changes nothing."""
     intent = intents.find(ctx.tables, (spec.namespace, spec.service, spec.id))
     has_active_host = (spec.namespace, spec.service) in ctx.tables.catalog.active_hosts
     if intent is NO_INTENT and not ctx.tables.keys.holds.hosts and not has_active_host:
         return spec, intent
     intent = intent.at(ctx.time_ms)
-    intent = intents.after_registration(intent, spec, names_lease=bool(holder), replaces_status=replaces_status)
+    has_restarted = replaces_status
+    if sender := holders.sender_of(ctx, command):
+        has_restarted = is_restart(old, command, sender, replaces_status=replaces_status)
+    intent = intents.after_registration(intent, spec, names_lease=bool(command.holder), has_restarted=has_restarted)
     return ctx.tables.serve(spec, intent), intent
 
 
@@ -145,17 +156,18 @@ def put_permanent(ctx: ApplyContext, command: Register) -> None:
     spec, _ = resolve_spec(ctx, command, state, record)
 
     # In a batch, the status is that of the checks.
-    spec, intent = _with_holds(ctx, spec, holder=0, replaces_status=False)
+    spec, intent = _with_holds(ctx, spec, command, record, replaces_status=False)
     if intent is not NO_INTENT:
         _save_intent(ctx, spec, intent)
     if record is not None and record.spec.marks:
         spec = _with_marks(command, spec, record, lease_id=0)
 
+    registrant = holders.take_over(ctx, record, command, holders.sender_of(ctx, command))
     if record is not None and is_unchanged(ctx, record, spec, NO_LEASE):
-        ctx.put_marks(record, spec)
+        ctx.put_marks(holders.confirm(ctx, record, registrant), spec)
     else:
         detail = "replaced by another holder" if record and record.lease else ""
-        put_instance(ctx, record, spec, NO_LEASE, detail)
+        put_instance(ctx, record, spec, NO_LEASE, detail, registrant)
 
 
 def quota_refusal(ctx: ApplyContext, old: InstanceRecord | None, spec: Instance, lease_id: int) -> Failure | None:
@@ -324,16 +336,17 @@ def put_instance(
     spec: Instance,
     lease: LeaseChoice,
     detail: str,
+    registrant: Registrant | None = None,
     *,
     is_new_process: bool = False,
 ) -> Result:
     """Store a new or changed instance, and move it to its lease."""
     revision = ctx.revision
     if old is None:
-        record = InstanceRecord(spec, lease.id, create_revision=revision, mod_revision=revision, version=1)
+        record = InstanceRecord(spec, lease.id, revision, revision, version=1, registrant=registrant)
         ctx.put_instance(record, "registered", detail, is_new_process=is_new_process)
     else:
-        record = InstanceRecord(spec, lease.id, old.create_revision, mod_revision=revision, version=old.version + 1)
+        record = InstanceRecord(spec, lease.id, old.create_revision, revision, old.version + 1, registrant=registrant)
         if spec.node != old.spec.node or spec.mirror is not None:  # it moves to another agent, or to a sync
             ctx.record_departure(old.spec, "deregistered")
         ctx.put_instance(record, "updated", detail, is_new_process=is_new_process)
@@ -346,17 +359,6 @@ def put_instance(
     return ctx.written(created=old is None, instance=record, lease=ctx.brief_lease(lease.id))
 
 
-def check_holder(record: InstanceRecord, holder: int) -> Failure | None:
-    """Return a failure if the client names a lease that does not hold the instance."""
-    if not holder or record.lease == holder:
-        return None
-    text = (
-        f"instance {record.spec.id} is held by another lease than {lease_text(holder)}: "
-        "register it again to take it over"
-    )
-    return Failure("holder_conflict", text, "lease", "must be the lease that holds the instance")
-
-
 def deregistration_target(ctx: ApplyContext, command: Deregister) -> InstanceRecord | Failure | None:
     """Return the instance to remove, or the reason why the command is refused, or ``None`` if it is missing."""
     names = (command.namespace, command.service, command.id)
@@ -367,7 +369,7 @@ def deregistration_target(ctx: ApplyContext, command: Deregister) -> InstanceRec
         return refusal
     if record is None:
         return None
-    return check_holder(record, command.holder) or record
+    return holders.refusal(ctx, record, command) or record
 
 
 def deregister(ctx: ApplyContext, command: Deregister) -> Result:
@@ -378,7 +380,8 @@ def deregister(ctx: ApplyContext, command: Deregister) -> Result:
     if record is None:
         return _deregister_missing(ctx, command)
 
-    ctx.remove_instance(record, command.reason, None, command.detail, command.planned)
+    names_lease = bool(command.holder)
+    ctx.remove_instance(record, command.reason, None, command.detail, command.planned, is_by_holder=names_lease)
     intents.on_deregistration(ctx, command, record.spec)
     if record.lease:
         ctx.detach(record.lease, record.spec)
@@ -470,7 +473,7 @@ def status_target(ctx: ApplyContext, command: SetStatus) -> InstanceRecord | Fai
         text = f"no instance {command.id} of {command.service}: register it first"
         return Failure("not_found", text, "id", "must exist")
     refusal = check_revision(command.if_revision, record.mod_revision)
-    return refusal or check_holder(record, command.holder) or status_refusal(record, command) or record
+    return refusal or holders.refusal(ctx, record, command) or status_refusal(record, command) or record
 
 
 def set_status(ctx: ApplyContext, command: SetStatus) -> Result:

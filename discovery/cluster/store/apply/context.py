@@ -19,7 +19,7 @@ from typing import Final
 
 import msgspec
 
-from discovery.base import feature_levels, limits
+from discovery.base import feature_levels, holders, limits
 from discovery.base.access import actors
 from discovery.base.command import AuditKind, Failure, LeaseEffect, Written
 from discovery.base.errors import FieldError
@@ -205,7 +205,8 @@ class ApplyContext:
             if intent.unscoped:
                 intents.save(self, names, intent)
             spec = self.tables.serve(spec, intent)
-        updated = InstanceRecord(spec, record.lease, record.create_revision, self.revision, record.version + 1)
+        version = record.version + 1
+        updated = msgspec.structs.replace(record, spec=spec, mod_revision=self.revision, version=version, marked_ms=0)
         self.put_instance(updated, kind, detail)
         if record.lease:
             self._leases.attach(record.lease, spec)  # the lease references the specification, so replace the old one
@@ -218,8 +219,14 @@ class ApplyContext:
         last_heartbeat_ms: int | None = None,
         detail: str = "",
         planned: bool | None = None,
+        *,
+        is_by_holder: bool = False,
     ) -> None:
-        """Remove an instance. The caller must detach or drop its lease."""
+        """Remove an instance. The caller must detach or drop its lease.
+
+        Args:
+            is_by_holder: the request named the lease, so its process knows that it has lost the ID.
+        """
         spec = record.spec
         size = self._catalog.remove_instance(record, self.revision)
 
@@ -232,6 +239,9 @@ class ApplyContext:
             self.tables.losses.add_away((spec.namespace, spec.service), hosts)
 
         names = (spec.namespace, spec.service, spec.id)
+        if record.registrant is not None and not is_by_holder:
+            rival = holders.as_rival(record, self.wall_ms, has_left=kind not in INVOLUNTARY)
+            self.tables.rivals.put(names, holders.with_rival(self.tables.rivals.of(names), rival))
         if self.level < feature_levels.HOLDS:
             self.tables.drains.on_removal(names, kind, self.time_ms)
             self.record_departure(spec, kind)
@@ -399,7 +409,12 @@ class ApplyContext:
         """
         if (spec.marks, spec.doubt) == (record.spec.marks, record.spec.doubt):
             return record
-        record = self._record_marks(msgspec.structs.replace(record, spec=spec, mod_revision=self.revision))
+        return self.publish(self._record_marks(msgspec.structs.replace(record, spec=spec)))
+
+    def publish(self, record: InstanceRecord) -> InstanceRecord:
+        """Store a change that is no new version of an instance, for its watchers and for edges. Return the record."""
+        record = msgspec.structs.replace(record, mod_revision=self.revision)
+        spec = record.spec
         self._catalog.put_instance(record)
         if record.lease:
             self._leases.attach(record.lease, spec)

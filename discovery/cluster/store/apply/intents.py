@@ -104,11 +104,11 @@ def _describe(intent: Intent) -> str:
     return ",".join(f"weight={intent.weight}" if kind == "weight" else kind for kind in intent.holds)
 
 
-def after_registration(intent: Intent, spec: Instance, *, names_lease: bool, replaces_status: bool) -> Intent:
+def after_registration(intent: Intent, spec: Instance, *, names_lease: bool, has_restarted: bool) -> Intent:
     """Return the intent for an instance that registers. A new process ends the drains of its predecessor."""
     if not intent.holds or spec.is_mirrored:  # a mirror leaves the holds for the client that may yet return
         return intent
-    if not holds.is_same_process(intent.absence, spec, names_lease=names_lease, replaces_status=replaces_status):
+    if not holds.is_same_process(intent.absence, spec, names_lease=names_lease, has_restarted=has_restarted):
         intent = intent.without(*DRAINS)
     return replace(intent, absence=None, node=spec.node)
 

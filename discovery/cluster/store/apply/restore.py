@@ -31,7 +31,7 @@ from discovery.base.validation import (
     service_rules,
     token_rules,
 )
-from discovery.cluster.store.apply import fixed_limits, restored_holds, restored_tokens
+from discovery.cluster.store.apply import fixed_limits, restored_holders, restored_holds, restored_tokens
 from discovery.cluster.store.apply.context import ApplyContext, invalid
 from discovery.cluster.store.apply.intents import names_of
 from discovery.cluster.store.apply.leases import check_history_id
@@ -150,6 +150,10 @@ class ValidatingLoader(Loader):
         _raise_if_invalid(errors)
         if state.record is not None and state.record.spec.type == "external":
             raise CorruptData(f"service {state.name} is external and has instances")
+        if self.level < feature_levels.HOLDERS:  # as the nodes of older releases do
+            row = replace(row, registrant=None)
+        elif row.registrant is not None and len(row.registrant.source) > limits.SOURCE_CHARS_MAX:
+            raise CorruptData(f"instance {row.spec.id} has an invalid source")
         return super()._intern(row, state)
 
     def _keys(self, rows: list[KeyRow]) -> None:
@@ -216,7 +220,7 @@ def stage(ctx: ApplyContext, command: Stage) -> Result:
     bytes_max = limits.RESTORE_BYTES_MAX if ctx.level >= feature_levels.QUOTAS else fixed_limits.RESTORE_BYTES_MAX
     if staged.size + len(command.frames) > bytes_max:
         return Failure("too_large", f"a backup to restore must be at most {bytes_max} bytes")
-    loader = _loader_for(staged)
+    loader = _loader_for(staged, ctx.level)
     if isinstance(loader, Failure):
         return loader
     if (failure := _load_part(loader, command.frames, ctx.level)) is not None:
@@ -228,18 +232,18 @@ def stage(ctx: ApplyContext, command: Stage) -> Result:
     return ctx.written()
 
 
-def _loader_for(staged: StagedRestore) -> ValidatingLoader | Failure:
+def _loader_for(staged: StagedRestore, level: int) -> ValidatingLoader | Failure:
     """Return the loader for the staged parts, rebuilding it after a snapshot or an invalid part."""
     if isinstance(staged.loader, ValidatingLoader):
         return staged.loader
     loader = ValidatingLoader()
     for part in staged.parts:
-        if (failure := _load_part(loader, part)) is not None:
+        if (failure := _load_part(loader, part, level)) is not None:
             return failure
     return loader
 
 
-def _load_part(loader: ValidatingLoader, part: bytes, level: int = feature_levels.LEVEL) -> Failure | None:
+def _load_part(loader: ValidatingLoader, part: bytes, level: int) -> Failure | None:
     loader.level = level
     try:
         loader.add(part)
@@ -263,7 +267,7 @@ def switch(ctx: ApplyContext, command: Switch) -> Result:
         return refusal
     if staged is None or (staged.id, len(staged.parts)) != (command.id, command.parts):
         return Failure("conflict", _RESTORE_SUPERSEDED)
-    loader = _loader_for(staged)
+    loader = _loader_for(staged, ctx.level)
     if isinstance(loader, Failure):
         return loader
     if not loader.is_complete() or loader.max_revision > command.revision:
@@ -295,6 +299,8 @@ def switch(ctx: ApplyContext, command: Switch) -> Result:
         restored_holds.keep(tables, fresh, ctx.time_ms, ctx.wall_ms, kept_after)
     if ctx.level >= feature_levels.ACTIVE_HOSTS:
         restored_holds.keep_active_hosts(tables, fresh, kept_after)
+    if ctx.level >= feature_levels.HOLDERS:
+        restored_holders.doubt(tables, fresh, ctx.wall_ms)
     fresh.audit = audit.combine(fresh.audit, tables.audit)
     ctx.tables = fresh
     forced = ", forced" if command.force else ""

@@ -115,6 +115,8 @@ class Loader:
             "arrivals": self.tables.arrivals.load,
             "away": self.tables.losses.away.update,
             "marks": self.tables.mark_log.extend,
+            "rivals": self.tables.rivals.load,
+            "rebuilt": self.tables.rivals.load_rebuild,
         }
 
     def load_rows(self, section: str, raw: msgspec.Raw) -> None:
@@ -209,7 +211,8 @@ class Loader:
         lease = self.lease_ids[row.lease] if row.lease else 0
         changed = row.mod_revision
         created = changed if row.create_revision == changed else row.create_revision
-        return InstanceRecord(spec, lease, created, changed, row.version, row.marked_ms)
+        registrant = self.tables.interner.registrant(row.registrant)
+        return InstanceRecord(spec, lease, created, changed, row.version, row.marked_ms, registrant)
 
     def _keys(self, rows: list[KeyRow]) -> None:
         for key, record in rows:

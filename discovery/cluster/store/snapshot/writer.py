@@ -29,6 +29,7 @@ from discovery.cluster.store.tables.idempotency import StoredResult
 from discovery.cluster.store.tables.leases import LeaseRecord
 from discovery.cluster.store.tables.ledger import OwnerRow, owner_rows
 from discovery.cluster.store.tables.losses import Crashes, Loss, LostInstance
+from discovery.cluster.store.tables.rivals import RivalsRow
 from discovery.cluster.store.tables.state import Revocation, StagedRestore, Tables
 
 FORMAT: Final = 1
@@ -109,6 +110,8 @@ SECTIONS: Final[dict[str, Any]] = {
     "arrivals": Arrival,
     "away": tuple[tuple[str, str], tuple[str, ...]],  # a service, and the hosts in maintenance that it left
     "marks": Event,
+    "rivals": RivalsRow,
+    "rebuilt": int,  # when the running processes were lost track of
 }
 CONTENT: Final = (
     "namespaces",
@@ -137,6 +140,8 @@ NODE_ONLY: Final = frozenset(
         "staged",
         "owners",
         "revocations",
+        "rivals",
+        "rebuilt",
     }
 )
 """The sections that are not sent to edges."""
@@ -181,6 +186,8 @@ class Snapshot:
         self._arrivals = tables.arrivals.rows()
         self._away = list(tables.losses.away.items())
         self._mark_events = tables.mark_log.since(0)
+        self._rivals = tables.rivals.by_instance.copy()
+        self._rebuilt_ms = tables.rivals.rebuilt_ms
         self._tokens = [tables.tokens[name] for name in sorted(tables.tokens)]
         self._revocations = list(tables.revocations)
         self._brakes: list[BrakeRow] = [
@@ -290,6 +297,8 @@ class Snapshot:
             "arrivals": self._arrivals,
             "away": self._away,
             "marks": map(Event.row, self._mark_events),
+            "rivals": self._rivals.items(),
+            "rebuilt": [self._rebuilt_ms] if self._rebuilt_ms else [],
         }
 
 

@@ -221,6 +221,11 @@ class Catalog:
         self.bytes += after - (before or 0)
         return before, after
 
+    def amend_instance(self, record: InstanceRecord) -> None:
+        """Replace a stored record with one that differs in nothing that a reader sees."""
+        spec = record.spec
+        self.namespaces[spec.namespace].services[spec.service].instances[spec.id] = record
+
     def remove_instance(self, record: InstanceRecord, revision: int) -> int:
         """Remove an existing instance and return its size."""
         spec = record.spec

@@ -12,7 +12,7 @@ import msgspec
 
 from discovery.base import feature_levels, limits
 from discovery.base.errors import FieldError
-from discovery.base.model import Checks, Event, Instance, Mirror, Port
+from discovery.base.model import Checks, Event, Instance, Mirror, Port, Registrant
 from discovery.base.validation import address_rules, health_rules, instance_rules, name_rules, number_rules
 
 
@@ -98,6 +98,7 @@ class Interner:
         "networks",
         "nodes",
         "ports",
+        "registrants",
         "stored_tags",
         "tags",
         "ttls",
@@ -115,6 +116,7 @@ class Interner:
         self.hosts: InternPool[tuple[str, ...]] = per_host(address_rules.hosts)
         self.nodes: InternPool[str] = per_host(instance_rules.node)
         self.agents: InternPool[str] = per_host(address_rules.host)
+        self.registrants: InternPool[Registrant] = per_host(lambda registrant: [])
         self.ttls: InternPool[int] = per_host(number_rules.ttl)
         self.localities: InternPool[str] = per_service(name_rules.locality)
         self.ports: InternPool[tuple[Port, ...]] = per_service(name_rules.ports)
@@ -168,6 +170,12 @@ class Interner:
             spec.declared if has_holds else None,
             spec.status_is_reported and has_holds,
         )
+
+    def registrant(self, registrant: Registrant | None) -> Registrant | None:
+        """Return the shared copy of a registrant. A timestamp makes it unique."""
+        if registrant is None or registrant.stamp:
+            return registrant
+        return self.registrants.intern(registrant, [])
 
     def _mirror(self, origin: Mirror, errors: list[FieldError]) -> Mirror:
         if (pooled := self.mirrors.find(origin)) is not None:

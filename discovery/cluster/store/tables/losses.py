@@ -169,7 +169,7 @@ class Losses:
         if lost.absence is None:  # it expired below feature level 15
             has_survived = holder != 0 and holder == lost.lease
         else:
-            has_survived = is_same_process(lost.absence, spec, names_lease=bool(holder), replaces_status=False)
+            has_survived = is_same_process(lost.absence, spec, names_lease=bool(holder), has_restarted=False)
         if has_survived:
             self.take_back_crash(lost)
 

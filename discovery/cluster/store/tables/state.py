@@ -3,7 +3,8 @@
 from collections import deque
 
 from discovery.base import limits
-from discovery.base.model import REPLICATED, ChangeSet, Instance, Token
+from discovery.base.holders import Holders
+from discovery.base.model import REPLICATED, ChangeSet, Instance, InstanceRecord, Token
 from discovery.base.traffic import holds
 from discovery.base.traffic.holds import Intent
 from discovery.cluster.store.tables.arrivals import Arrivals
@@ -20,6 +21,7 @@ from discovery.cluster.store.tables.leases import Leases
 from discovery.cluster.store.tables.ledger import Ledger
 from discovery.cluster.store.tables.losses import Losses
 from discovery.cluster.store.tables.mark_log import MarkLog
+from discovery.cluster.store.tables.rivals import Rivals
 
 Revocation = tuple[str, int]
 """The name and ``created_ms`` of a token. They stay the same in a rotation, but not if the name is used again."""
@@ -65,6 +67,7 @@ class Tables:
         brakes: expired leases that are kept to preserve a service's ``min_healthy``.
         drains: ``draining`` and ``maintenance`` statuses set by operators.
         departures: the removals that agents must not undo.
+        rivals: the processes that have lost an instance ID.
         losses: the instances that expired or crashed and have not been replaced.
         arrivals: the new instances that may turn out to be replacements.
         ledger: the token that each record is charged to, for quotas.
@@ -92,6 +95,7 @@ class Tables:
         "mark_log",
         "revision",
         "revocations",
+        "rivals",
         "serial",
         "staged",
         "time_ms",
@@ -110,6 +114,7 @@ class Tables:
         self.brakes = Brakes()
         self.drains = Drains()
         self.departures = Departures()
+        self.rivals = Rivals()
         self.losses = Losses()
         self.arrivals = Arrivals()
         self.log = ChangeLog()
@@ -129,6 +134,12 @@ class Tables:
             intent = intent.adding("host_maintenance")
         active_host = self.catalog.active_hosts.get((spec.namespace, spec.service), REPLICATED)
         return holds.served(spec, intent, is_inactive=active_host not in (REPLICATED, spec.agent.lower()))
+
+    def holders(self, record: InstanceRecord) -> Holders:
+        """Return a stored instance with the processes that have claimed its ID."""
+        spec = record.spec
+        lease = self.leases.records.get(record.lease)
+        return Holders(record, self.rivals.of((spec.namespace, spec.service, spec.id)), lease.ttl_ms if lease else 0)
 
     def commit(self, change_set: ChangeSet) -> None:
         """Advance to the revision of ``change_set``, whose changes have been made, and append it to the change log."""

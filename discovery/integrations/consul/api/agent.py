@@ -43,6 +43,7 @@ from discovery.cluster.catalog.plan import BatchPlan
 from discovery.cluster.catalog.planner import CatalogPlan
 from discovery.cluster.catalog.reader import CatalogReader, ServiceEntry, stored_label
 from discovery.cluster.lease.ids import new_lease_id
+from discovery.integrations.consul.api import replaced_clients
 from discovery.integrations.consul.api.catalog_access import (
     mirror_refusal,
     reader_for,
@@ -161,7 +162,8 @@ async def register_service(request: ConsulRequest) -> web.StreamResponse:
     replace_checks = request.flag("replace-existing-checks")
     fields = await request.body(known=SERVICE_BODY)
     parsed = parsing.service(scope_for(request).node, fields, datacenter=request.datacenter)
-    registration = replace(parsed, checks=tuple(_admitted(request, check) for check in parsed.checks))
+    checks = tuple(_admitted(request, check) for check in parsed.checks)
+    registration = replace(parsed, checks=checks, sender=replaced_clients.sender_of(request))
     await writer_for(request).register(
         lambda catalog: scope_for(request).register(catalog, registration, replace_checks=replace_checks),
         request.call.app.group_commit,
@@ -180,10 +182,10 @@ async def deregister_service(request: ConsulRequest) -> web.StreamResponse:
     def operation(catalog: CatalogPlan) -> None:
         scope = scope_for(request)
         if scope.may_remove(record := _service(request, catalog, id, "disrupt")):
+            replaced_clients.require_holder(request, catalog, record)
             scope.deregister(catalog, record)
 
-    await writer_for(request).request(operation)
-    return request.respond_empty()
+    return await replaced_clients.respond(request, writer_for(request).request(operation), is_stop=True)
 
 
 async def _hand_over(request: ConsulRequest, id: str, sync: str) -> web.StreamResponse:
@@ -227,14 +229,14 @@ async def service_maintenance(request: ConsulRequest) -> web.StreamResponse:
     def operation(catalog: CatalogPlan) -> None:
         record = _service(request, catalog, id, "disrupt" if enable else "keep_alive")
         catalog.authorize_service(record)
+        replaced_clients.require_holder(request, catalog, record)
         check = maintenance_check(record, SERVICE_MAINTENANCE, reason)
         if enable:
             check_plan.put_check(catalog, check)
         else:
             check_plan.remove_check(catalog, check)
 
-    await writer_for(request).request(operation)
-    return request.respond_empty()
+    return await replaced_clients.respond(request, writer_for(request).request(operation))
 
 
 async def maintenance(request: ConsulRequest) -> web.StreamResponse:
@@ -288,10 +290,10 @@ async def register_check(request: ConsulRequest) -> web.StreamResponse:
         node = scope.find_service(catalog.plan, id, "disrupt") if id else scope.node  # a new check starts critical
         record = (catalog.service(node, id) or reject(f'ServiceID "{id}" does not exist', 404)) if id else None
         check = _admitted(request, parsing.check(node, fields, record, datacenter=request.datacenter))
+        replaced_clients.require_holder(request, catalog, check)
         scope.register_check(catalog, check)
 
-    await writer_for(request).request(operation)
-    return request.respond_empty()
+    return await replaced_clients.respond(request, writer_for(request).request(operation))
 
 
 async def deregister_check(request: ConsulRequest) -> web.StreamResponse:
@@ -300,10 +302,10 @@ async def deregister_check(request: ConsulRequest) -> web.StreamResponse:
 
     def operation(catalog: CatalogPlan) -> None:
         if scope_for(request).may_remove(check := _check(request, catalog, id, "disrupt")):
+            replaced_clients.require_holder(request, catalog, check)
             check_plan.remove_check(catalog, check)
 
-    await writer_for(request).request(operation)
-    return request.respond_empty()
+    return await replaced_clients.respond(request, writer_for(request).request(operation))
 
 
 async def report(verb: str, request: ConsulRequest) -> web.StreamResponse:
@@ -317,6 +319,7 @@ async def report(verb: str, request: ConsulRequest) -> web.StreamResponse:
 
     def operation(catalog: CatalogPlan) -> None:
         check = _check(request, catalog, id, "disrupt" if status == "critical" else "keep_alive")
+        replaced_clients.require_reporter(request, catalog, check, status)
         check_plan.report(catalog, check, status, output)
         if check.node not in (catalog_names.CLUSTER_NODE, request.call.caller.agent):
             if not request.call.caller.is_local:
@@ -327,8 +330,7 @@ async def report(verb: str, request: ConsulRequest) -> web.StreamResponse:
         if fence is not None:
             _apply_fence(catalog, check, fence)
 
-    await writer_for(request).heartbeat(operation)
-    return request.respond_empty()
+    return await replaced_clients.respond(request, writer_for(request).heartbeat(operation))
 
 
 def _apply_fence(catalog: CatalogPlan, check: CheckRecord, fence: Fence) -> None:

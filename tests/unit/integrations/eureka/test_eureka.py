@@ -12,6 +12,7 @@ from typing import Any
 from unittest import mock
 from xml.etree import ElementTree
 
+import msgspec
 import pytest
 
 from discovery.api.edge.forwarder import Link
@@ -178,7 +179,7 @@ async def test_repeated_registration_changes_nothing(client, registry):
     await register(client)
     before, revision = stored(registry), registry.store.revision
     await register(client, lastDirtyTimestamp="2000")
-    assert stored(registry) == before
+    assert msgspec.structs.replace(stored(registry), registrant=before.registrant) == before
     assert registry.store.revision == revision
     assert await status_of(client, "PUT", f"{ONE}?status=UP&lastDirtyTimestamp=2000") == 200
 
@@ -449,7 +450,7 @@ async def test_instance_as_0_9_0_stored_it_reads_the_same(client):
 async def test_drain_outlasts_heartbeats_registrations_and_the_lease(client, registry, path, body):
     await register(client)
     assert await status_of(client, "PUT", path, body) == 200
-    assert await status_of(client, "PUT", f"{ONE}?status=UP&lastDirtyTimestamp=2000") == 200
+    assert await status_of(client, "PUT", f"{ONE}?status=UP&lastDirtyTimestamp=1000") == 200
     await register(client, lastDirtyTimestamp="3000")
     assert (await shown(client))["status"] == "OUT_OF_SERVICE"
     expire(registry)
