@@ -1,58 +1,22 @@
 """A node survives cgroup limits on its CPU, memory and disk operations, and being frozen."""
 
 import asyncio
-import contextlib
 import os
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
 from harness.checkers.guarantees import GuaranteeChecker
-from harness.cluster.disks import make_ext4_image, mounted
-from harness.cluster.nodes import Cluster, Node, running_cluster
-from harness.cluster.processes import alive, children
-from harness.waiting import eventually, until
+from harness.cluster.disks import ext4_disk
+from harness.cluster.nodes import Cluster, running_cluster
+from harness.cluster.pressure import control_group, cpu_limit, processes_of
+from harness.cluster.processes import alive
+from harness.waiting import until
 
 PrintResult = Callable[[str], None]
 Require = Callable[..., object]
-GROUPS = Path("/sys/fs/cgroup")
 pytestmark = pytest.mark.long
-
-
-@contextmanager
-def group(controller: str, processes: list[int]) -> Iterator[Path]:
-    """Move the processes into a new cgroup (version 1) for the duration of the block."""
-    root = GROUPS / controller
-    if not (root / "cgroup.procs").exists() or not os.access(root, os.W_OK):
-        pytest.skip(f"no writable cgroup v1 hierarchy for {controller}")
-    cgroup = root / f"discovery-{os.getpid()}"
-    cgroup.mkdir()
-    try:
-        move(processes, cgroup)
-        yield cgroup
-    finally:
-        with contextlib.suppress(OSError):
-            (cgroup / "freezer.state").write_text("THAWED")
-        move([int(pid) for pid in (cgroup / "cgroup.procs").read_text().split()], root)
-        eventually(lambda: remove(cgroup), what="an empty control group")
-
-
-def move(processes: list[int], cgroup: Path) -> None:
-    for pid in processes:
-        with contextlib.suppress(ProcessLookupError):
-            (cgroup / "cgroup.procs").write_text(str(pid))
-
-
-def remove(cgroup: Path) -> bool:
-    with contextlib.suppress(FileNotFoundError):
-        cgroup.rmdir()
-    return True
-
-
-def processes_of(node: Node) -> list[int]:
-    return [node.supervisor, *children(node.supervisor)]
 
 
 @pytest.fixture
@@ -65,8 +29,7 @@ async def test_guarantees_hold_when_the_leader_has_2_percent_of_a_core(
 ) -> None:
     leader = await asyncio.to_thread(cluster.leader)
     async with GuaranteeChecker(cluster).checking() as checker:
-        with group("cpu", processes_of(leader)) as cgroup:
-            (cgroup / "cpu.cfs_quota_us").write_text("2000")
+        with cpu_limit(processes_of(leader), 0.02) as cgroup:
             slow = await checker.wait_for_writes(30)
             stat = cgroup / "cpu.stat"
             await until(lambda: "nr_throttled 0\n" not in stat.read_text(), what="CPU throttling")
@@ -82,7 +45,7 @@ async def test_frozen_leader_is_replaced_and_rejoins(root: None, cluster: Cluste
     leader = await asyncio.to_thread(cluster.leader)
     checker = GuaranteeChecker(cluster, 2.0)
     async with checker.checking():
-        with group("freezer", processes_of(leader)) as cgroup:
+        with control_group("freezer", processes_of(leader)) as cgroup:
             (cgroup / "freezer.state").write_text("FROZEN")
             await until(lambda: (cgroup / "freezer.state").read_text() == "FROZEN\n", what="the freeze")
             gap = await checker.wait_for_writes(30)
@@ -96,7 +59,7 @@ async def test_oom_killed_node_process_is_restarted(root: None, cluster: Cluster
     other = next(node for node in cluster if node is not leader)
     process = leader.node_process()
     async with GuaranteeChecker(cluster).checking() as checker:
-        with group("memory", [process]) as cgroup:
+        with control_group("memory", [process]) as cgroup:
             (cgroup / "memory.limit_in_bytes").write_text(str(8 * 2**20))
             for number in range(100):
                 await asyncio.to_thread(other.request, "PUT", f"kv/large{number}", os.urandom(300_000), timeout_s=15)
@@ -112,13 +75,11 @@ async def test_oom_killed_node_process_is_restarted(root: None, cluster: Cluster
 async def test_guarantees_hold_when_the_leaders_disk_is_limited_to_20_iops(
     root: None, tmp_path: Path, print_result: PrintResult
 ) -> None:
-    image = tmp_path / "image"
-    make_ext4_image(image, 256)
-    with mounted(tmp_path / "disk", "-o", "loop", str(image)) as disk, running_cluster(disk) as cluster:
+    with ext4_disk(tmp_path / "disk") as disk, running_cluster(disk) as cluster:
         leader = await asyncio.to_thread(cluster.leader)
         device = disk.stat().st_dev
         async with GuaranteeChecker(cluster).checking() as checker:
-            with group("blkio", processes_of(leader)) as cgroup:
+            with control_group("blkio", processes_of(leader)) as cgroup:
                 limit = f"{os.major(device)}:{os.minor(device)} 20"
                 (cgroup / "blkio.throttle.write_iops_device").write_text(limit)
                 slow = await checker.wait_for_writes(60)

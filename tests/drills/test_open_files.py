@@ -2,7 +2,6 @@
 
 import contextlib
 import json
-import resource
 import socket
 import subprocess
 from collections.abc import Iterator
@@ -14,22 +13,12 @@ from discovery.base.system.process import raise_file_limit
 from harness.cluster.cli import run_cli
 from harness.cluster.installations import Host
 from harness.cluster.nodes import HOST, bearer, free_port, request
+from harness.cluster.pressure import descriptor_limit
 from harness.cluster.requirements import require_client
 from harness.fakes.tcp_server import TcpServer
 from harness.waiting import eventually, throughout
 
 SERVICES = 2_000
-
-
-@contextlib.contextmanager
-def file_limit(host: Host, limit: int) -> Iterator[None]:
-    pid = host.node_process()
-    before = resource.prlimit(pid, resource.RLIMIT_NOFILE)
-    resource.prlimit(pid, resource.RLIMIT_NOFILE, (limit, before[1]))
-    try:
-        yield
-    finally:
-        resource.prlimit(pid, resource.RLIMIT_NOFILE, before)
 
 
 @pytest.fixture
@@ -52,7 +41,7 @@ def metric(host: Host, name: str) -> float:
 def test_blocking_queries_leave_files_for_probes_and_other_requests(agent: Host, checked: str) -> None:
     raise_file_limit()
     index = agent.request("GET", "/v1/kv/quiet").headers["x-consul-index"]
-    with file_limit(agent, 1_024), contextlib.ExitStack() as stack:
+    with descriptor_limit([agent.node_process()], 1_024), contextlib.ExitStack() as stack:
         for _ in range(1_100):
             connection = stack.enter_context(agent.connect())
             connection.request("GET", f"/v1/kv/quiet?index={index}&wait=5m", headers=bearer(agent.token))
@@ -66,7 +55,7 @@ def test_blocking_queries_leave_files_for_probes_and_other_requests(agent: Host,
 def test_unfinished_tls_handshakes_leave_files_for_the_raft_log(node: Host) -> None:
     raise_file_limit()
     pid = node.node_process()
-    with file_limit(node, 1_024), contextlib.ExitStack() as stack:
+    with descriptor_limit([node.node_process()], 1_024), contextlib.ExitStack() as stack:
         for _ in range(1_100):
             stack.enter_context(socket.create_connection((HOST, node.http_port)))
         for _ in range(60):  # enough for a new file of the log
@@ -75,7 +64,7 @@ def test_unfinished_tls_handshakes_leave_files_for_the_raft_log(node: Host) -> N
 
 
 def test_agent_without_files_keeps_its_services_and_says_so(agent: Host, checked: str) -> None:
-    with file_limit(agent, 3):
+    with descriptor_limit([agent.node_process()], 3):
         throughout(lambda: agent.query(checked).answers, 2.5, "the service to stay in DNS")
     assert metric(agent, 'discovery_checks_tried_total{result="failed"') == 0
     eventually(lambda: "Too many open files" in run_cli("status", code=None).stdout, what="the condition")

@@ -43,6 +43,8 @@ class SecuredCluster:
         clocks: HostClocks | None = None,
     ) -> None:
         self._clocks = clocks
+        self.prefixes: dict[str, Sequence[str]] = {}
+        """By host ID, a command that starts its daemon, such as ``LogPipe.prefix``. Set it before the host joins."""
         self._folder, self._init, self._stack = folder, init, contextlib.ExitStack()
         self.nodes = [Host(f"n{number + 1}", folder, workers=workers, options=options) for number in range(size)]
         self.node, self.cluster = self.nodes[0], Cluster.of(self.nodes)
@@ -92,6 +94,7 @@ class SecuredCluster:
         host.prefix = ("env", *(f"--unset={name}" for name in _CLIENT_VARIABLES), "DISCOVERY_PROFILE=")
         if self._clocks is not None:
             host.prefix = (*host.prefix, *self._clocks[host.id].prefix)
+        host.prefix = (*host.prefix, *self.prefixes.get(host.id, ()))
         self._stack.callback(host.close)
         with patch.multiple(runners.Detached, start=lambda _: host.start(), check=check):
             environment = dict.fromkeys(_CLIENT_VARIABLES) | {"DISCOVERY_PROFILE": str(host.profile)}
