@@ -21,6 +21,7 @@ from discovery.api.http.request_guard import RequestGuard
 from discovery.api.http.server import Runner, Server
 from discovery.api.join.authority import Authority
 from discovery.api.local_clients import with_record
+from discovery.api.refusal_notes import RefusalNotes
 from discovery.api.request import blocking, member_news
 from discovery.api.request.backends import ReplacedStates, Resolver
 from discovery.api.request.candidate_cache import CandidateCache
@@ -165,6 +166,8 @@ class App:
             forwarder = Forwarder(self.link, self.registry, settings.anonymous, self.authorizer, settings.own)
             routes = [route.with_each(partial(at_edge, forwarder)) for route in routes]
             key_reads = KeyReads(self.registry, forwarder)
+        refusal_notes = RefusalNotes(self.registry, self.link, now)
+        routes = [route.with_each(refusal_notes.watching) for route in routes]
         if settings.host is not None:
             routes = with_record(routes, ALL_ROUTES, settings.host)
         router = Router([route.with_each(_translated).with_each(audited) for route in routes])
@@ -180,7 +183,7 @@ class App:
             is_member=self.link is None,
             now=now,
         )
-        return Dispatcher(self, router, admission, self.responses, key_reads, now)
+        return Dispatcher(self, router, admission, self.responses, key_reads, refusal_notes, now)
 
     def state[State](self, kind: type[State]) -> State:
         """Return this server's instance of a route's ``state``."""

@@ -4,6 +4,7 @@ There is no middleware chain. :meth:`Dispatcher.handle` does everything that all
 heartbeats a second each microsecond costs 1% of a core.
 """
 
+import contextlib
 import logging
 from collections.abc import Callable
 from functools import partial
@@ -21,6 +22,7 @@ from discovery.api.http.compression import Compressor
 from discovery.api.http.problem import TEXT, BadRequest, ReadRejected
 from discovery.api.http.request_guard import UnknownHost
 from discovery.api.http.server import connection_of
+from discovery.api.refusal_notes import RefusalNotes
 from discovery.api.request import edge_level, local_reads, member_news
 from discovery.api.request.application import Application
 from discovery.api.request.context import CLIENT, IDEMPOTENCY_KEY, LEVEL, Call
@@ -51,6 +53,7 @@ class Dispatcher:
         admission: Admission,
         responses: Responses,
         key_reads: KeyReads | None,
+        refusal_notes: RefusalNotes,
         now: Callable[[], float],
     ) -> None:
         self._app: Final = app
@@ -58,6 +61,7 @@ class Dispatcher:
         self._admission: Final = admission
         self._responses: Final = responses
         self._key_reads: Final = key_reads
+        self._refusal_notes: Final = refusal_notes
         self._now: Final = now
         self._reads: Final = ReadPipeline(app.coalescer, Compressor(), responses.encoder)
         self.transfers: Final = Transfers()
@@ -92,6 +96,8 @@ class Dispatcher:
         except RegistryError as error:
             if isinstance(error, ReadRejected):
                 self.reads_rejected += 1
+            if route_name == "unmatched":
+                await self._note_early_refusal(request, error)
             response = self._responses.error(request, error)
             if isinstance(error, UnknownHost):
                 response.force_close()
@@ -128,12 +134,13 @@ class Dispatcher:
                     end_token_checks = unconfirmed.begin(partial(authorizer.recheck, call.access))
 
             response = await self._run_handler(call, route, endpoint, query)
-        except (Unauthorized, Forbidden) as error:
-            if authorizer is not None:
-                authorizer.log_denial(call, error)
-            raise
         except NotFound as error:
             response = self._responses.error(request, error)
+        except RegistryError as error:
+            if authorizer is not None and isinstance(error, Unauthorized | Forbidden):
+                authorizer.log_denial(call, error)
+            await self._refusal_notes.note(call, route, endpoint, error)
+            raise
         finally:
             if end_token_checks is not None:
                 end_token_checks()
@@ -147,6 +154,15 @@ class Dispatcher:
         if route.foreign_api:  # native handlers serialize their own responses
             return self._responses.serialized(request, response)
         return response
+
+    async def _note_early_refusal(self, request: web.BaseRequest, error: RegistryError) -> None:
+        """Note a refusal that came before the routing, such as that of an unknown ``Host``."""
+        path, _, query = request.raw_path.partition("?")
+        with contextlib.suppress(RegistryError):  # the path may be invalid too
+            if match := self._router.match(path):
+                route, parameters = match
+                if endpoint := route.methods.get(request.method):
+                    await self._refusal_notes.note(Call(self._app, request, parameters, query), route, endpoint, error)
 
     async def _run_handler(self, call: Call, route: Route, endpoint: Endpoint, query: str) -> web.StreamResponse:
         """Prepare what the handler of an authorized request needs, and run it."""

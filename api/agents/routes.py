@@ -14,13 +14,14 @@ from discovery.api.agents import (
     settings,
     vouchers,
 )
-from discovery.api.handlers import calls
+from discovery.api.handlers import calls, refusals
 from discovery.api.request.facts import Fact
 from discovery.api.request.router import Endpoint, Route, for_operators
 from discovery.api.schema.responses.agents import Agents
 from discovery.api.schema.responses.calls import Calls
 from discovery.api.schema.responses.holds import HoldEffect, Holds
 from discovery.api.schema.responses.projects import ProjectList
+from discovery.api.schema.responses.refusals import Refusals
 from discovery.base import limits
 from discovery.base.reserved_keys.agents import ClusterSettings, Registration
 from discovery.base.reserved_keys.overlay_blocks import OverlayHosts
@@ -99,6 +100,23 @@ ROUTES: Final = (
             scope="each",
             facts=[Fact.CHANGES_NO_STATE],
         ),
+    ),
+    Route.of(
+        "agent_refusals",
+        "/api/v1/agents/{name}/refusals",
+        POST=Endpoint(
+            refusals.report,
+            body=refusals.BODY,
+            responses={204: None},
+            permission="register",
+            scope="each",
+            facts=[Fact.CHANGES_NO_STATE, Fact.NEEDS_NO_LEADER],
+        ),
+    ),
+    Route.of(
+        "service_refusals",
+        "/api/v1/namespaces/{namespace}/services/{service}/refusals",
+        GET=Endpoint(refusals.list_of_service, responses={200: Refusals}, permission="read", facts=[Fact.NEEDS_NODE]),
     ),
     Route.of(
         "calls",

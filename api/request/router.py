@@ -106,6 +106,9 @@ class Route(msgspec.Struct, frozen=True):
         name: the label in metrics.
         translate: ``async def translate(handler, call)``, which gives a request the path parameters of the native API.
             It runs before an edge forwards the request, and before an agent records it.
+        on_refusal: ``def on_refusal(call, error) -> str``, for an API whose clients show no errors. It logs the error,
+            and returns the refused field in that API's terms. ``translate`` may not have run, so it also sets the
+            namespace and the service of a registration in the path parameters.
         ignores_final_slash: the pattern also matches with a slash at its end.
         foreign_api: the product whose API it belongs to; empty for the native API.
         check: ``def check(pattern, raw_query, headers)``, which raises for a request that no client may send. It runs
@@ -118,6 +121,7 @@ class Route(msgspec.Struct, frozen=True):
     pattern: str
     methods: dict[str, Endpoint]
     translate: Any = None
+    on_refusal: Any = None
     ignores_final_slash: bool = False
     foreign_api: str = ""
     check: Any = None

@@ -22,6 +22,7 @@ from discovery.api.schema.responses.cluster import Cluster
 from discovery.api.schema.responses.events import Events
 from discovery.api.schema.responses.holds import Holds
 from discovery.api.schema.responses.instances import Instances, InstanceView
+from discovery.api.schema.responses.refusals import Refusals
 from discovery.api.schema.responses.resolve import Resolved, ResolvedRecord
 from discovery.api.schema.responses.selection import Selection
 from discovery.api.schema.responses.services import Namespaces, Services, ServiceSites, ServiceView
@@ -502,6 +503,7 @@ class Collector:
                 name = (found.namespace, found.service)
                 facts.holds = [each for each in held.instances if (each.namespace, each.service) == name]
             self._outage(has_held_hosts=bool(held and held.hosts))
+            self._refusals()
         if found.instance:
             names = [instance.dns[1] for instance in facts.instances if instances.is_named(facts, instance)]
             facts.target = replace(found, name=names[0] if names else f"{found.instance.lower()}.{found.name}")
@@ -529,6 +531,15 @@ class Collector:
                     facts.maintenance_hosts = outage.maintenance_hosts
                     is_deliberate = bool(facts.maintenance_hosts) and outage.state == "drained"
                     facts.is_away = is_deliberate and not facts.instances
+
+    def _refusals(self) -> None:
+        """Read the refused registrations. An edge forwards the question."""
+        facts = self._facts
+        if not facts.has_leader:
+            return
+        with contextlib.suppress(Unreachable):  # the edge may have lost its link just now
+            if listed := self._get(_service_path(facts.target.namespace, facts.target.service, "refusals"), Refusals):
+                facts.refusals = listed.refusals
 
     def _find_service(self) -> None:
         """Read the service. Its name may stand for the label that the Consul API derived."""

@@ -28,6 +28,7 @@ from discovery.cli.explain import (
     mirrors,
     policy,
     projects,
+    refusals,
     service_address,
     suspects,
 )
@@ -130,7 +131,12 @@ def diagnose(facts: Facts) -> Explanation:
     reports = [instances.report(facts, instance) for instance in instances.listed(facts)]
     resolves = _resolves(facts)
     names = _similar(facts)
-    findings = [*_about_server(facts), *_about_name(facts, resolves, names), *_about_source(facts)]
+    findings = [
+        *_about_server(facts),
+        *refusals.diagnose(facts),
+        *_about_name(facts, resolves, names),
+        *_about_source(facts),
+    ]
     findings += [*_about_settings(facts), *_about_instances(facts, reports, resolves)]
     findings += _about_maintenance(facts)
     findings += _about_crashes(facts)

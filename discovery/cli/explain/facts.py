@@ -11,6 +11,7 @@ from discovery.api.schema.responses.cluster import Cluster
 from discovery.api.schema.responses.events import EventView
 from discovery.api.schema.responses.holds import InstanceHolds
 from discovery.api.schema.responses.instances import InstanceView
+from discovery.api.schema.responses.refusals import RefusalView
 from discovery.api.schema.responses.resolve import Resolved, ResolvedRecord, ResolvedSource
 from discovery.api.schema.responses.selection import Selection, SelectionOutcome
 from discovery.api.schema.responses.services import ServiceView, SiteCount
@@ -101,6 +102,7 @@ class Facts:
         service_missing: the server confirmed that the service has neither settings nor instances.
         instances: those of the service; only a sample if ``instances_complete`` is false.
         results: the check results by instance ID.
+        refusals: the recent registrations of the service that were refused, newest first.
         crashes: the crashes in a row, if the service is in a crash loop.
         maintenance_hosts: the hosts in maintenance that have, or had, instances of the service.
         is_away: those hosts are the only reason why it has no instances.
@@ -149,6 +151,7 @@ class Facts:
     instances_complete: bool = True
     results: dict[str, InstanceResults] = field(default_factory=dict)
     events: list[EventView] = field(default_factory=list)
+    refusals: list[RefusalView] = field(default_factory=list)
     crashes: int = 0
     maintenance_hosts: list[str] = field(default_factory=list)
     is_away: bool = False

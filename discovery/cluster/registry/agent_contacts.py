@@ -22,6 +22,7 @@ from discovery.cluster.registry.call_board import CallBoard
 from discovery.cluster.registry.clocks import NodeClock
 from discovery.cluster.registry.metrics import condition_samples
 from discovery.cluster.registry.name_claims import NameClaims
+from discovery.cluster.registry.refusal_board import RefusalBoard
 
 # The RPC kind is sent between nodes of different versions and must not change.
 KIND: Final = "agent-contacts"
@@ -92,6 +93,7 @@ class AgentContacts:
         claims: the attempts of other edges to register under the names of live ones.
         wall_clock: compares this node's clock with those of its peers and edges.
         calls: the counts of calls of this node's host and its edges.
+        refusals: the registrations that this node and its edges have refused.
     """
 
     def __init__(
@@ -114,6 +116,7 @@ class AgentContacts:
         self.claims = NameClaims(clock)
         self.wall_clock = NodeClock(raft, clock)
         self.calls = CallBoard(raft, self.has_reported)
+        self.refusals = RefusalBoard(raft, revision, clock)
         # edge -> revisions behind, time and conditions, oldest first
         self._reports: dict[str, tuple[int, float, tuple[Condition, ...]]] = {}
         self._prune_above = 0

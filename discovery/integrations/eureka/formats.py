@@ -71,6 +71,11 @@ def as_root(name: bytes, item: bytes, is_xml: bool) -> bytes:
     return item if is_xml else b'{"%b":%b}' % (name, item)
 
 
+def parse(body: bytes, content_type: str) -> object:
+    """Return the document in the body of a request. Raises InvalidInput."""
+    return parse_xml(body) if "xml" in content_type else codec.decode_json(body)
+
+
 def parse_xml(body: bytes) -> dict[str, Any]:
     """Parse a document. Without a DTD it can define no entities. Raises InvalidInput."""
     stack: list[tuple[dict[str, Any], list[str]]] = [({}, [])]

@@ -153,18 +153,46 @@ def _stated(fields: Mapping[str, Any], forwarded_for: str) -> usable.Stated:
     )
 
 
-def registration(app: str, document: object, caller: Callable[[], Caller], forwarded_for: str) -> Registration:
-    """Convert the body of a registration. The last two arguments are for :mod:`.usable`. Raises InvalidInput."""
+def _instance(document: object) -> dict[str, Any]:
     fields = _object(document, "instance") if isinstance(document, dict) else {}
     if not fields:
         codec.reject("instance", "is required")
+    return fields
+
+
+def _aws(fields: Mapping[str, Any]) -> dict[str, str]:
+    return _pairs(_object(_object(fields, "dataCenterInfo"), "metadata"))
+
+
+def _id(fields: Mapping[str, Any]) -> str:
+    stated = _text(fields, "instanceId").strip()
+    return stated or _aws(fields).get("instance-id") or _text(fields, "hostName", is_required=True)
+
+
+def stored_id(document: object) -> str:
+    """Return the native ID in a registration, whose other fields may be invalid. Raises InvalidInput."""
+    return catalog_names.plain_id(_id(_instance(document)))
+
+
+def field_of(key: str) -> str:
+    """Return the field of a registration that a key of the stored metadata comes from."""
+    if key == catalog_names.SPELLING_META:
+        return "app"
+    if key.startswith(_AWS):
+        return f"dataCenterInfo.metadata.{key.removeprefix(_AWS)}"
+    return key.removeprefix(PREFIX) if key.startswith(PREFIX) else f"metadata.{key}"
+
+
+def registration(app: str, document: object, caller: Callable[[], Caller], forwarded_for: str) -> Registration:
+    """Convert the body of a registration. The last two arguments are for :mod:`.usable`. Raises InvalidInput."""
+    fields = _instance(document)
     stated = _stated(fields, forwarded_for)
     if _text(fields, "app", is_required=True).upper() != app.upper():
         codec.reject("app", "must be the application in the path", fields["app"])
     if not _object(fields, "dataCenterInfo"):
         codec.reject("dataCenterInfo", "is required")
-    aws = _pairs(_object(_object(fields, "dataCenterInfo"), "metadata"))
-    id = _text(fields, "instanceId").strip() or aws.get("instance-id") or stated.host_name
+    aws = _aws(fields)
+    id = _id(fields)
     is_drained = "OUT_OF_SERVICE" in (fields.get("overriddenStatus"), fields.get("overriddenstatus"))
     status = "UP" if is_drained else _status(fields)
     derived = usable.derive(stated, caller)
@@ -192,7 +220,7 @@ def registration(app: str, document: object, caller: Callable[[], Caller], forwa
     if service_of(app) != app.lower():
         meta[catalog_names.SPELLING_META] = app.lower()
 
-    packed = overflow.pack(meta, _PINNED)
+    packed = overflow.pack(meta, _PINNED, field_of)
     body = {"ports": derived.ports, "ttl": derived.ttl_s, "status": STATUSES[status], "meta": packed}
     if derived.address:
         body["address"] = derived.address
@@ -202,7 +230,7 @@ def registration(app: str, document: object, caller: Callable[[], Caller], forwa
 def updated_meta(spec: Instance, metadata: Mapping[str, str]) -> tuple[tuple[str, str], ...]:
     """Return the metadata of an instance with a client's further pairs. Raises InvalidInput."""
     meta = overflow.unpack(spec.meta, _PINNED) | _user_meta(metadata)
-    return tuple(sorted(overflow.pack(meta, _PINNED).items()))
+    return tuple(sorted(overflow.pack(meta, _PINNED, field_of).items()))
 
 
 # To Eureka

@@ -3,7 +3,7 @@
 The pairs that do not fit become one JSON object, whose text is cut into the values of ``eureka.overflow.NN``.
 """
 
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 from typing import Final
 
 import msgspec
@@ -25,8 +25,12 @@ def _parts(pairs: Mapping[str, str]) -> dict[str, str]:
     return {f"{_PART}{number:02}": text[start : start + _PART_CHARS] for number, start in enumerate(starts)}
 
 
-def pack(meta: Mapping[str, str], pinned: Container[str]) -> dict[str, str]:
-    """Return the metadata to store. The keys in ``pinned`` stay as they are. Raises InvalidInput."""
+def pack(meta: Mapping[str, str], pinned: Container[str], field_of: Callable[[str], str] = str) -> dict[str, str]:
+    """Return the metadata to store. The keys in ``pinned`` stay as they are.
+
+    Raises:
+        InvalidInput: it does not fit. The field is ``field_of`` the largest pair's key if that is most of the text.
+    """
     fixed = {key: value for key, value in meta.items() if key in pinned}
     fitting = sorted((key, value) for key, value in meta.items() if key not in pinned and _fits(key, value))
     fitting.sort(key=lambda pair: len("".join(pair)))  # policies and filters select by short pairs, such as version=v2
@@ -38,7 +42,13 @@ def pack(meta: Mapping[str, str], pinned: Container[str]) -> dict[str, str]:
         if len(kept) + len(parts) <= limits.META_PAIRS_MAX:
             return kept | parts
     chars_max = (limits.META_PAIRS_MAX - len(fixed)) * _PART_CHARS
-    codec.reject("metadata", f"must be at most {chars_max} characters as JSON, together with the instance's URLs")
+    rule = f"must be at most {chars_max} characters as JSON, together with the instance's URLs"
+    sizes = {key: len(key) + len(value) for key, value in meta.items()}
+    largest = max(sizes, key=sizes.__getitem__)
+    if sizes[largest] > sum(sizes.values()) / 2:
+        field = field_of(largest[: limits.META_KEY_CHARS_MAX])
+        codec.reject(field, f"has {sizes[largest]} characters, but all metadata {rule}")
+    codec.reject("metadata", f"has {len(meta)} pairs, and {rule}")
 
 
 def unpack(stored: Iterable[tuple[str, str]], pinned: Container[str]) -> dict[str, str]:

@@ -14,16 +14,15 @@ from msgspec.structs import replace
 
 from discovery.api.agents import holds, instance_status
 from discovery.api.handlers import instances
-from discovery.api.http.body import read_body
 from discovery.api.request import loopback, senders
 from discovery.api.request.context import Call
 from discovery.api.request.facts import Fact
 from discovery.api.request.router import Endpoint, Route
-from discovery.api.schema import codec, requests
-from discovery.base import holders, limits
+from discovery.api.schema import requests
+from discovery.base import holders
 from discovery.base.access.acl import AccessTarget
 from discovery.base.command import Deregister, ExpectReturn, Register, Sender, SetHold, SetStatus
-from discovery.base.errors import Conflict, HolderConflict, NotFound, PreconditionFailed, RegistryError, Unavailable
+from discovery.base.errors import Conflict, HolderConflict, NotFound, PreconditionFailed, Unavailable
 from discovery.base.model import InstanceRecord
 from discovery.base.reserved_keys import catalog_names
 from discovery.base.traffic.holds import withholding
@@ -48,8 +47,7 @@ def _query(call: Call) -> dict[str, str]:
 
 
 def _registration(call: Call) -> mapping.Registration:
-    is_xml = "xml" in call.request.headers.get(hdrs.CONTENT_TYPE, "")
-    document = formats.parse_xml(call.body) if is_xml else codec.decode_json(call.body)
+    document = formats.parse(call.body, call.request.headers.get(hdrs.CONTENT_TYPE, ""))
     return mapping.registration(call.parameters["app"], document, lambda: call.caller, call.forwarded_for)
 
 
@@ -224,16 +222,6 @@ async def update_metadata(call: Call) -> web.StreamResponse:
     raise Unavailable("the instance keeps changing, and its metadata was not updated; retry")
 
 
-async def _handle(handler: Handler, call: Call) -> web.StreamResponse:
-    """Serve a request, and log a refusal, because Eureka clients show only its status."""
-    try:
-        return await _translate(handler, call)
-    except RegistryError as error:
-        if error.status < 500:
-            refusals.log(call, error)
-        raise
-
-
 async def _translate(handler: Handler, call: Call) -> web.StreamResponse:
     """Translate the names in a request, authorize it if it writes, and run its handler."""
     parameters = call.parameters
@@ -243,7 +231,7 @@ async def _translate(handler: Handler, call: Call) -> web.StreamResponse:
     if call.request.method not in ("GET", "HEAD"):
         parameters["service"] = mapping.service_of(parameters["app"])
         call.require("register", AccessTarget(namespace, parameters["service"]))
-        call.body = await read_body(call.app.bodies, call.request, limits.HTTP_BODY_BYTES_MAX)
+        await refusals.read_limited_body(call)
         if "id" not in parameters:
             parameters["id"] = _registration(call).id
     try:
@@ -286,7 +274,15 @@ _PATHS: Final = (
     ("svips", "svips/{vip}", {"GET": _read(partial(fetches.by_vip, "secureVipAddress"))}),
 )
 ROUTES: Final = tuple(
-    Route(f"eureka_{name}", base + path, methods, translate=_handle, ignores_final_slash=True, foreign_api="Eureka")
+    Route(
+        f"eureka_{name}",
+        base + path,
+        methods,
+        translate=_translate,
+        on_refusal=refusals.on_refusal,
+        ignores_final_slash=True,
+        foreign_api="Eureka",
+    )
     for base in _BASES
     for name, path, methods in _PATHS
 )

@@ -170,6 +170,7 @@ UNMEASURED: Final = {
     **dict.fromkeys(("consul_snapshot", "consul_catalog_nodes"), "returns everything"),
     **dict.fromkeys(if_mounted("eureka", "eureka_apps"), "returns everything"),
     "consul_traefik": "needs a container host, and returns all containers with Traefik labels",
+    "service_refusals": "reads bounded tables of the nodes, and no instances but the refused ones",
     "consul_acl_token_self": "reads one token",
     "consul_session_info": "reads one key",
     "consul_coordinate_node": "always responds with 404",

@@ -30,7 +30,7 @@ def board(registry, handlers):
     raft = SimpleNamespace(status=registry.status, on_request=handlers.__setitem__)
     board = CallBoard(raft, lambda name, within_s: True)
     board.own = lambda: HostCalls("a").plus(TALLIES)
-    registry.agents = SimpleNamespace(calls=board)
+    registry.agents = SimpleNamespace(calls=board, refusals=None)
     return board
 
 

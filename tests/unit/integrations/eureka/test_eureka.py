@@ -245,7 +245,9 @@ async def test_metadata_update_keeps_lease_and_drain(client, registry):
         ({"instance": 1}, "instance"),
         (instance(hostName=None), "hostName"),
         (instance(app="OTHER"), "app"),
-        (instance(metadata={"a": "x" * 70_000}), "metadata"),
+        (instance(metadata={"a": "x" * 70_000}), "metadata.a"),
+        (instance(metadata={str(key): "x" * 1_000 for key in range(70)}), "metadata"),
+        (instance(homePageUrl="x" * 70_000), "homePageUrl"),
         (instance(vipAddress="x" * 2000), "vipAddress"),
         (instance(leaseInfo=[1]), "leaseInfo"),
         (instance(dataCenterInfo=None), "dataCenterInfo"),
@@ -752,3 +754,22 @@ async def test_lookups_equal_the_full_list_after_random_writes(client: Client) -
             assert found == {key: item for key, item in everything.items() if "a" in item[field].split(",")}
         exists = any(item["instanceId"] == id for item in everything.values())
         assert await status_of(client, "GET", f"/eureka/instances/{id}") == (200 if exists else 404)
+
+
+@pytest.mark.parametrize(
+    ("body", "headers", "field"),
+    [
+        (instance(), {"Host": "eureka.example.com:8761"}, "Host"),
+        (instance(), {}, "quota"),
+        (b"{", {}, "body"),
+        (XML_INSTANCE.replace("1 &lt; 2", "x" * 1_000_000).encode(), XML, "metadata.a_b"),
+        (instance(metadata={str(key): "x" * 100_000 for key in range(10)}), {}, "metadata"),
+        (instance(dataCenterInfo={"metadata": {"ami": "x" * 70_000}}), {}, "dataCenterInfo.metadata.ami"),
+    ],
+    ids=["host", "quota", "syntax", "xml", "many keys", "aws"],
+)
+async def test_log_names_what_was_refused(client, caplog, monkeypatch, body, headers, field):
+    monkeypatch.setattr(limits, "INSTANCES_MAX", 0)
+    await client.request("POST", APP, body, headers)
+    [record] = [record for record in caplog.records if record.message == "refused a Eureka request"]
+    assert record.field == field
