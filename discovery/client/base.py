@@ -32,12 +32,14 @@ from discovery.client.instance import Instance, Status, select, unique_id
 from discovery.client.lock_state import LockState
 from discovery.client.login import Login
 from discovery.client.operations import SERVER_TIMEOUT_S, KeyValue, Operations
+from discovery.client.own_ports import OwnPorts
 from discovery.client.protocol import instance_path
 from discovery.client.registration_state import Phase
 from discovery.client.servers import split_servers, to_list
 from discovery.client.service_names import Service
 from discovery.client.service_state import Excluded, Selection, ServiceState, excluded
 from discovery.client.stop_signal import Guard, exit_handlers, warn_under_uwsgi
+from discovery.client.takeover import Start
 from discovery.client.watch_state import KeyState, WatchState
 from discovery.client.worker_file import WorkerFile
 from discovery.client.worker_state import WorkerState
@@ -342,6 +344,9 @@ class BaseClient:
         workers = WorkerFile([self._cluster_name, plan.key, plan.body.get("addresses"), plan.ports], plan.ports)
         state = WorkerState(plan.path, plan.body, plan.ttl_s, plan.log, workers, host.has_address)
         state.log_success = functools.partial(plan.log, level=logging.INFO)
+        if not plan.wait:  # a program that waits cannot start its server before it is registered
+            ports = OwnPorts(plan.ports, cast(list[str], plan.body.get("addresses", [])))
+            state.start = Start(ports, clock) if ports.are_visible else None
         return state
 
     def _group_state(self, specs: Iterable[InstanceSpec], ttl: Duration) -> GroupState:

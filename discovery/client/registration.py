@@ -3,19 +3,21 @@
 import threading
 import time
 from collections.abc import Callable, Mapping
+from typing import Any
 
 from discovery.base.system import host
 from discovery.client import runner
 from discovery.client.http import Client
 from discovery.client.protocol import Operation
-from discovery.client.registration_state import RegistrationState
+from discovery.client.takeover import TakeoverState
 
 
-class Registration(RegistrationState):
+class Registration(TakeoverState):
     """A registration that blocks while it sends a request. It has no clock or thread of its own.
 
     Args:
         get_client: returns the client for one request in the calling thread, or raises Unreachable.
+        on_lease: receives the lease of each successful registration.
     """
 
     def __init__(
@@ -27,10 +29,18 @@ class Registration(RegistrationState):
         log: Callable[[str], None],
         *,
         only_new: bool = False,
+        on_lease: Callable[[str], None] = lambda _: None,
     ) -> None:
         super().__init__(path, body, ttl_s, log, only_new=only_new, has_address=host.has_address)
         self._get_client = get_client
+        self._on_lease = on_lease
         self.wakeup = threading.Event()
+
+    def hold(self, terms: Mapping[str, Any], sent_at: float = 0.0) -> str:
+        """Take the lease that a response describes, and report it."""
+        lease = super().hold(terms, sent_at)
+        self._on_lease(lease)
+        return lease
 
     def run[T](self, operation: Operation[T]) -> T:
         """Run an operation of this registration. Setting :attr:`wakeup` ends a pause early."""

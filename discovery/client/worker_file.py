@@ -267,11 +267,13 @@ def will_replace_worker(ports: Collection[int], youngest_start_s: float) -> bool
         if not listeners:
             return False
         is_exiting = remaining_s() is not None or not threading.main_thread().is_alive()
-        if not is_exiting and listeners & _open_files("self"):  # the application has only closed its registration
+        if not is_exiting and listeners & proc_sockets.held_by(
+            "self"
+        ):  # the application has only closed its registration
             return False
         try:
             is_master = os.path.samefile(f"/proc/{parent}/exe", "/proc/self/exe")
-            return is_master and bool(listeners & _open_files(parent))
+            return is_master and bool(listeners & proc_sockets.held_by(parent))
         except PermissionError:
             return _has_new_child(parent, youngest_start_s)
     return False
@@ -297,16 +299,8 @@ def _started_s(pid: str) -> float:
     return start_ticks / os.sysconf("SC_CLK_TCK")
 
 
-def _listeners(ports: Collection[int]) -> set[str]:
+def _listeners(ports: Collection[int]) -> set[int]:
     """Return the sockets that listen on the ports."""
     with contextlib.suppress(OSError):
-        return {f"socket:[{each.inode}]" for each in proc_sockets.listeners() if each.port in ports}
+        return {each.inode for each in proc_sockets.listeners() if each.port in ports}
     return set()
-
-
-def _open_files(pid: str) -> set[str]:
-    links = set()
-    for fd in os.listdir(f"/proc/{pid}/fd"):
-        with contextlib.suppress(OSError):
-            links.add(os.readlink(f"/proc/{pid}/fd/{fd}"))
-    return links

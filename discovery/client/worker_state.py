@@ -11,7 +11,8 @@ from typing import Final
 
 from discovery.client import errors
 from discovery.client.protocol import Clock, Operation, Request, Response, Sleep, Unreachable, path
-from discovery.client.registration_state import CHECK_STATUSES, DRAINING, LEAVE_TIMEOUT_S, RegistrationState, with_lease
+from discovery.client.registration_state import CHECK_STATUSES, DRAINING, LEAVE_TIMEOUT_S, with_lease
+from discovery.client.takeover import TakeoverState
 from discovery.client.worker_file import Record, WorkerFile
 
 TURN_RETRY_S: Final = 0.02
@@ -29,7 +30,7 @@ def leave_as_last(workers: WorkerFile) -> Operation[bool]:
     return is_last
 
 
-class WorkerState(RegistrationState):
+class WorkerState(TakeoverState):
     """One worker's part in a registration."""
 
     def __init__(

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from harness.cluster.link import Link
-from harness.cluster.nodes import Node
+from harness.cluster.nodes import Node, free_port
 from harness.cluster.secured import SecuredCluster
 from harness.waiting import eventually, throughout
 
@@ -143,7 +143,9 @@ def test_successor_with_the_same_id_is_not_deregistered(node: Node, run: Run) ->
     first = run([node.url], "same", "sleep", "60")
     wait_for_dns(node, "same", True)
     before = lease(node, "same")
-    run([node.url], "same", "sleep", "60")
+    port = free_port()
+    server = sys.executable, "-m", "http.server", "--bind", "127.0.0.1", str(port)
+    run([node.url], "same", *server, options=("--port", f"web={port}"))
     eventually(lambda: lease(node, "same") != before, 60, "the successor")
     successor = lease(node, "same")
     first.send_signal(signal.SIGTERM)

@@ -5,8 +5,10 @@ sock_diag(7) is faster, but only shows the caller's own namespace. All functions
 
 import contextlib
 import ipaddress
+import os
 import struct
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Final, NamedTuple
 
 _LISTENING: Final = b"0A"
@@ -54,6 +56,28 @@ def listeners(directory: str = "/proc") -> Iterator[Listener]:
             address, _, port = row[_LOCAL].partition(b":")
             _, _, queued = row[_QUEUES].partition(b":")
             yield Listener(_parse_address(address), int(port, 16), int(queued, 16), int(row[_INODE]))
+
+
+def held_by(pid: int | str) -> set[int]:
+    """Return the inodes of the sockets that a process has open. Those of another user's process are hidden."""
+    inodes = set()
+    for fd in os.listdir(f"/proc/{pid}/fd"):
+        with contextlib.suppress(OSError):  # it was closed meanwhile
+            kind, _, inode = os.readlink(f"/proc/{pid}/fd/{fd}").partition(":[")
+            if kind == "socket":
+                inodes.add(int(inode.removesuffix("]")))
+    return inodes
+
+
+def held_by_tree(pid: int | str) -> set[int]:
+    """Return those of a process and its descendants. This skips the ones that it cannot read, and never raises."""
+    inodes: set[int] = set()
+    with contextlib.suppress(OSError):
+        inodes |= held_by(pid)
+    for path in Path(f"/proc/{pid}/task").glob("*/children"):
+        with contextlib.suppress(OSError):
+            inodes = inodes.union(*map(held_by_tree, path.read_text().split()))
+    return inodes
 
 
 def waiting(pid: int, port: int) -> set[bytes]:

@@ -18,14 +18,16 @@ from discovery.base.traffic import meta_keys
 from discovery.base.validation import address_rules, field_errors, instance_rules, number_rules
 from discovery.cli.common import options, targets
 from discovery.cli.common.command import CONNECTION_SECTION, Command
-from discovery.cli.services import agent_checks, defaults, instance, run_check, run_manager
+from discovery.cli.services import agent_checks, defaults, instance, run_check, run_lease_file, run_manager
 from discovery.cli.services.defaults import RegisteringClient
 from discovery.cli.services.run_process import TERMINATION_SIGNALS, Child, StartError
 from discovery.cli.services.run_sidecar import Sidecar, StartSidecar
+from discovery.client.own_ports import OwnPorts
 from discovery.client.registration import KeepAlive, Registration
 from discovery.client.registration_state import DEREGISTER_TIMEOUT_S
 from discovery.client.servers import to_list
 from discovery.client.service_names import Service
+from discovery.client.takeover import Start
 
 POLL_S: Final = 0.02  # used only while a signal is deferred
 RELOAD_AFTER_S: Final = 2.0  # a sidecar's signal would end a command that has not yet installed its handler
@@ -52,7 +54,7 @@ Examples:
   discovery run web -a 10.0.0.7 -p http=8080 --check-http http/healthz -- /usr/bin/web-server
 {"".join(part.EXAMPLES for part in _PARTS)}
 CMD starts even if no server is reachable. A heartbeat is sent every third of the TTL, and a lost
-registration is restored automatically.
+registration is restored automatically. A live process with the same ID keeps it until CMD listens and is ready.
 
 With checks, the instance is not_ready, and so absent from DNS, unless all checks pass. A failing check never stops CMD.
 
@@ -152,12 +154,17 @@ def run(
     for warning in run_manager.stop_warnings(drain_s + (grace_s or 0)):
         _log(f"warning: {warning}")
     notifier = Notifier()
+    own_ports = _own_ports(fields)  # before a sidecar puts its ports in their place
 
     if start_sidecar:
         sidecar = start_sidecar(target, name, fields, validate, client, _log)
         checks.insert(0, sidecar)
     child = _start_command(command, sidecar, notifier)
-    registration = Registration(lambda: client, path, _body(fields, is_checked=bool(checks)), ttl, _log)
+    lease_file = run_lease_file.LeaseFile()
+    click.get_current_context().call_on_close(lease_file.release)
+    body = _body(fields, is_checked=bool(checks))
+    registration = Registration(lambda: client, path, body, ttl, _log, on_lease=lease_file.hold)
+    registration.start = Start(own_ports, time.monotonic, run_lease_file.was_killed)
     keep_alive = KeepAlive(registration, drain_s)
 
     def set_ready(is_ready: bool) -> None:
@@ -179,6 +186,12 @@ def _take_sidecar_options(values: dict[str, Any]) -> StartSidecar | None:
     """Remove the options of the integrations from ``values``, and return the start of the sidecar that they ask for."""
     starts: list[StartSidecar | None] = [part.take_options(values) for part in _PARTS]
     return next(filter(None, starts), None)
+
+
+def _own_ports(fields: dict[str, Any]) -> OwnPorts:
+    ports = [port["port"] for port in fields["ports"] if port["protocol"] == "tcp"]
+    addresses = [entry["address"] if isinstance(entry, dict) else entry for entry in fields["addresses"]]
+    return OwnPorts(ports, map(address_rules.canonical_host, addresses))
 
 
 def _body(fields: dict[str, Any], *, is_checked: bool) -> dict[str, object]:

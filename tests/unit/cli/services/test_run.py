@@ -20,6 +20,8 @@ from harness.cluster.processes import alive, children
 from harness.waiting import eventually
 
 LEASE = {"lease": {"id": "00aa", "ttl": 1.0, "remaining": 1.0}, "ttl": 1.0}
+FREE = (404, {"detail": "no such instance"})  # the response to the read before the first registration
+REGISTER = ["GET ", "PUT ?if_revision=0"]
 SHOW_SIGNALS = """
 import os, signal, sys
 reader, writer = os.pipe()  # signal.pause() would miss a signal that arrives just before it
@@ -57,7 +59,7 @@ class Wrapped:
 @pytest.fixture
 def run(server, tmp_path: Path) -> Iterator[Callable[..., Wrapped]]:
     """Return a function that starts ``discovery run web … -- COMMAND`` against the server."""
-    server.respond_with((200, LEASE))
+    server.respond_with(FREE, (200, LEASE))
     started: list[Wrapped] = []
 
     def start(*command: str, options: tuple[str, ...] = (), url: str = "", prefix: tuple[str, ...] = ()) -> Wrapped:
@@ -119,7 +121,7 @@ def test_instance_is_registered_while_the_command_runs(run, server) -> None:
     wrapped = run("sh", "-c", "read line < /dev/null; sleep 0.5; exit 3")
     assert wrapped.exit_code() == 3
     delete = "DELETE ?detail=the+command+failed%3A+exit+status+3&planned=false&lease=00aa"
-    assert requests(server) == ["PUT ", "PUT /heartbeat?lease=00aa", "PUT /status?lease=00aa", delete]
+    assert requests(server) == [*REGISTER, "PUT /heartbeat?lease=00aa", "PUT /status?lease=00aa", delete]
 
 
 def test_exit_code_is_128_plus_the_fatal_signal(run) -> None:
@@ -181,7 +183,7 @@ def test_crash_during_the_drain_is_reported(run, server, number: signal.Signals,
 
 
 def test_check_that_fails_during_maintenance_is_reported_at_the_end(run, server, second_server) -> None:
-    server.respond_with((200, LEASE | {"status": "ready"}))
+    server.respond_with(FREE, (200, LEASE | {"status": "ready"}))
     second_server.respond_with((200, {}))
     wrapped = run("sleep", "600", options=("--check-http", f"{second_server.url}/", "--check-interval", "0.05"))
     eventually(lambda: "PUT /heartbeat?lease=00aa" in requests(server), 60)
@@ -259,13 +261,13 @@ def test_uncommon_signals_are_forwarded(run, number: int) -> None:
 
 
 def test_http_check_controls_readiness(run, server, second_server) -> None:
-    server.respond_with((200, LEASE | {"status": "ready"}))
+    server.respond_with(FREE, (200, LEASE | {"status": "ready"}))
     second_server.respond_with((503, {}))
     options = ("--check-http", f"{second_server.url}/healthz", "--check-interval", "0.05", "--check-fall", "2")
     wrapped = run("sleep", "60", options=options)
     wrapped.wait_for("not ready yet: " + second_server.url + "/healthz: 503")
     eventually(lambda: "PUT /heartbeat?lease=00aa" in requests(server), 30)
-    assert server.requests[0].json()["status"] == "not_ready"
+    assert server.requests[1].json()["status"] == "not_ready"
     assert "PUT /status?lease=00aa" not in requests(server)
     second_server.respond_with((200, {}))
     eventually(lambda: statuses(server) == ["ready"], 30)
@@ -280,13 +282,13 @@ def statuses(server: Any) -> list[str]:
 
 
 def test_tcp_check_passes_once_the_port_listens(run, server) -> None:
-    server.respond_with((200, LEASE | {"status": "ready"}))
+    server.respond_with(FREE, (200, LEASE | {"status": "ready"}))
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = str(listener.getsockname()[1])
         wrapped = run("sleep", "60", options=("--port", f"http={port}", "--check-tcp", "http"))
         wrapped.wait_for("checks passed: ready")
     eventually(
-        lambda: "ready" in [*(request.json()["status"] for request in server.requests[:1]), *statuses(server)], 60
+        lambda: "ready" in [*(request.json()["status"] for request in server.requests[1:2]), *statuses(server)], 60
     )
 
 
@@ -372,10 +374,10 @@ def test_registration_is_retried_until_a_server_accepts_it(run, server) -> None:
 
 
 def test_heartbeat_404_registers_again(run, server) -> None:
-    server.respond_with((200, LEASE), (404, {"detail": "no such instance"}), (200, LEASE))
+    server.respond_with(FREE, (200, LEASE), (404, {"detail": "no such instance"}), (200, LEASE))
     run("sleep", "60")
     heartbeat = "PUT /heartbeat?lease=00aa"
-    eventually(lambda: requests(server)[:4] == ["PUT ", heartbeat, "PUT ?lease=00aa", heartbeat], 60)
+    eventually(lambda: requests(server)[:5] == [*REGISTER, heartbeat, "PUT ?lease=00aa", heartbeat], 60)
 
 
 def test_rotated_token_file_is_used(run, server, tmp_path: Path) -> None:
@@ -408,7 +410,7 @@ SURVIVES_SIGINT = SHOW_SIGNALS.replace("if number in (signal.SIGTERM, signal.SIG
 @contextmanager
 def on_terminal(server: Any, output: Path) -> Iterator[tuple[Wrapped, BinaryIO]]:
     """Start ``discovery run`` as a terminal's session leader, and yield it with the terminal's master side."""
-    server.respond_with((200, LEASE))
+    server.respond_with(FREE, (200, LEASE))
     terminal, slave = os.openpty()
     line = [sys.executable, "-m", "discovery", "run", "web", "-a", "127.0.0.1", "--id", "web-0", "--server", server.url]
     with output.open("wb") as out:
