@@ -46,12 +46,12 @@ class Service:
         self.name = name
         self.processes: list[subprocess.Popen[bytes]] = []
         self._secured = secured
-        self._log = log
+        self.log = log
 
     def start(self, *arguments: str) -> subprocess.Popen[bytes]:
         host: Node = self._secured.edge if self.processes else self._secured.node
         environment = os.environ | self._secured.environment(host)
-        with self._log.open("ab") as log:
+        with self.log.open("ab") as log:
             line = [sys.executable, "-P", *arguments]
             process = subprocess.Popen(line, env=environment, stdout=log, stderr=log, start_new_session=True)
         self.processes.append(process)
@@ -164,6 +164,7 @@ def test_overlapping_restart_without_a_port_leaves_no_gap(service: Service) -> N
 
 def test_restart_after_sigkill_does_not_wait_for_the_old_lease(service: Service) -> None:
     first = service.run(f"--id a --address {THERE}", "exec sleep 600")
+    eventually(lambda: "registered as a" in service.log.read_text(), 60, "the response to the first process")
     os.killpg(first.pid, signal.SIGKILL)
     first.wait()
     service.run(f"--id a --address {HERE}", "exec sleep 600")

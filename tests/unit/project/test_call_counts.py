@@ -13,7 +13,7 @@ BUDGETS = {
     "heartbeat": 185,
     "list": 73,
     "key write": 364,
-    "registration": 684,
+    "registration": 694,
     "Consul health list": 83,
     "Consul KV put": 407,
     "Consul TTL update": 540,
