@@ -4,6 +4,7 @@ import time
 
 from aiohttp import web
 
+from discovery.api.handlers import rivals
 from discovery.api.http import read_budget
 from discovery.api.request.context import Call
 from discovery.api.request.pagination import SLICE, in_slices
@@ -56,7 +57,7 @@ async def list_all(call: Call) -> web.Response:
     services = [_view(health) async for health in in_slices(survey.worst()) if health.state != "ok"]
     services.sort(key=lambda outage: (STATES.index(outage.state), outage.namespace, outage.service))
     totals, is_partial = survey.totals, not call.access.allows("read", EVERYTHING)
-    body = Outages(services, totals["down"], totals["degraded"], totals["drained"], is_partial)
+    body = Outages(services, totals["down"], totals["degraded"], totals["drained"], is_partial, rivals.lasting(call))
     return call.json_response(body)
 
 

@@ -4,6 +4,7 @@ from typing import Final, cast
 
 from aiohttp import web
 
+from discovery.api.handlers import rivals
 from discovery.api.http.log_limit import REASON_CHARS_MAX
 from discovery.api.http.request_guard import UnknownHost
 from discovery.api.request.context import ALREADY_VISIBLE, JSON, Call
@@ -58,7 +59,8 @@ async def list_of_service(call: Call) -> web.StreamResponse:
     registry = call.registry
     attempts = await registry.agents.refusals.gather(*names) if isinstance(registry, NodeRegistry) else []
     views = [_view(each.refusal, each.age_s) for each in attempts if each.refusal and not _has_appeared(call, each)]
-    return call.read_response(Refusals(views), call.store.revision, call.store.revision)
+    body = Refusals(views, rivals.of_service(call, *names))
+    return call.read_response(body, call.store.revision, call.store.revision)
 
 
 def _has_appeared(call: Call, attempt: Attempt) -> bool:

@@ -5,6 +5,7 @@ from typing import Annotated
 import msgspec
 
 from discovery.api.schema.responses.enums import known
+from discovery.api.schema.responses.rivals import RivalView
 
 
 class Outage(msgspec.Struct):
@@ -36,6 +37,7 @@ class Outages(msgspec.Struct):
     """The worst services, those that are down first. The totals also count those beyond the limit.
 
     ``is_partial`` means that the client may not read all services, so others may be down too.
+    ``rivals`` are the processes that have competed for an instance ID for longer than a restart takes.
     """
 
     services: list[Outage]
@@ -43,3 +45,4 @@ class Outages(msgspec.Struct):
     degraded: int
     drained: int
     is_partial: bool
+    rivals: list[RivalView] = []

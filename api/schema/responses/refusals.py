@@ -2,6 +2,8 @@
 
 import msgspec
 
+from discovery.api.schema.responses.rivals import RivalView
+
 
 class RefusalView(msgspec.Struct):
     """A refused registration that no successful one has followed.
@@ -24,6 +26,7 @@ class RefusalView(msgspec.Struct):
 
 
 class Refusals(msgspec.Struct):
-    """The recent refusals, newest first."""
+    """The recent refusals, newest first, and the live processes whose heartbeats are refused."""
 
     refusals: list[RefusalView]
+    rivals: list[RivalView] = []

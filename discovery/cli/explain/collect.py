@@ -540,6 +540,7 @@ class Collector:
         with contextlib.suppress(Unreachable):  # the edge may have lost its link just now
             if listed := self._get(_service_path(facts.target.namespace, facts.target.service, "refusals"), Refusals):
                 facts.refusals = listed.refusals
+                facts.rivals = listed.rivals
 
     def _find_service(self) -> None:
         """Read the service. Its name may stand for the label that the Consul API derived."""

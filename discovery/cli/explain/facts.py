@@ -13,6 +13,7 @@ from discovery.api.schema.responses.holds import InstanceHolds
 from discovery.api.schema.responses.instances import InstanceView
 from discovery.api.schema.responses.refusals import RefusalView
 from discovery.api.schema.responses.resolve import Resolved, ResolvedRecord, ResolvedSource
+from discovery.api.schema.responses.rivals import RivalView
 from discovery.api.schema.responses.selection import Selection, SelectionOutcome
 from discovery.api.schema.responses.services import ServiceView, SiteCount
 from discovery.base.conditions import Condition
@@ -103,6 +104,7 @@ class Facts:
         instances: those of the service; only a sample if ``instances_complete`` is false.
         results: the check results by instance ID.
         refusals: the recent registrations of the service that were refused, newest first.
+        rivals: the live processes that claim the ID of one of its instances.
         crashes: the crashes in a row, if the service is in a crash loop.
         maintenance_hosts: the hosts in maintenance that have, or had, instances of the service.
         is_away: those hosts are the only reason why it has no instances.
@@ -152,6 +154,7 @@ class Facts:
     results: dict[str, InstanceResults] = field(default_factory=dict)
     events: list[EventView] = field(default_factory=list)
     refusals: list[RefusalView] = field(default_factory=list)
+    rivals: list[RivalView] = field(default_factory=list)
     crashes: int = 0
     maintenance_hosts: list[str] = field(default_factory=list)
     is_away: bool = False

@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from discovery.api.schema.responses.refusals import RefusalView
+from discovery.cli.explain import rivals
 from discovery.cli.explain.facts import Facts, Finding
 
 CODE: Final = "registration_refused"
@@ -11,7 +12,7 @@ LISTED_MAX: Final = 5
 
 
 def diagnose(facts: Facts) -> Iterator[Finding]:
-    """Yield the latest refusals. They are errors if the service has no instance."""
+    """Yield the latest refusals, which are errors if the service has no instance, and the competing processes."""
     for refusal in facts.refusals[:LISTED_MAX]:
         subject = f"The registration of {refusal.id}" if refusal.id else "A registration"
         message = (
@@ -19,6 +20,9 @@ def diagnose(facts: Facts) -> Iterator[Finding]:
             f"(status {refusal.status}, field {refusal.field}): {refusal.detail.removesuffix('.')}."
         )
         yield Finding("warning" if facts.instances else "error", CODE, message, _remedy(refusal, facts.target.path))
+    for rival in facts.rivals[: rivals.LISTED_MAX]:
+        message = f"Two live processes have the ID {rival.id}: {rivals.describe(rival)}."
+        yield Finding("warning", rivals.CODE, message, f"Unless this is a restart, {rivals.REMEDY}.")
 
 
 def _remedy(refusal: RefusalView, service: str) -> str:

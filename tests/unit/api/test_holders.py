@@ -185,6 +185,67 @@ async def test_service_token_of_a_replaced_process_starts_no_hold(secured, regis
     assert (await old.client.request("PUT", f"{PATH}/{route}", body)).status == 409
 
 
+# Two live processes
+
+
+async def competing(client):
+    """Return the address of each rival that ``status`` reports, and of the instance that it claims."""
+    rivals = (await client.request("GET", "/api/v1/outages")).json["rivals"]
+    return [(rival["address"], rival["holder"]) for rival in rivals]
+
+
+@each_api
+async def test_two_live_processes_are_reported_until_one_stops(client, registry, kind):
+    old = await started(kind, client, OLD)
+    new = await started(kind, client, NEW)
+    await run_for(registry, TTL_S, old, new)
+    assert await competing(client) == []
+
+    await run_for(registry, 60, old, new)
+    assert await competing(client) == [(f"{OLD}:8080", f"{NEW}:8080")]
+    await old.deregister()
+    assert await competing(client) == []
+
+
+async def test_killed_rival_is_no_longer_reported(client, registry):
+    old = await started(NativeProcess, client, OLD)
+    new = await started(NativeProcess, client, NEW)
+    await run_for(registry, 3 * TTL_S, old, new)
+    assert await competing(client) != []
+    await run_for(registry, 3 * TTL_S, new)
+    assert await competing(client) == []
+
+
+async def test_loops_that_take_the_id_from_each_other_are_reported(client, registry):
+    processes = [NativeProcess(client.remote(address), address) for address in (OLD, NEW)]
+    for _ in range(3 * TTL_S):
+        await registry.tick()
+        for process in processes:
+            await process.start()
+    assert await competing(client) == [(f"{OLD}:8080", f"{NEW}:8080")]
+
+
+async def test_loser_that_names_its_lease_is_reported(client, registry):
+    """Two hosts with one name run ``discovery run``, which is never told to register again."""
+    old = NativeProcess(client.remote(OLD), OLD)
+    lease = (await old.register()).json["lease"]["id"]
+    new = await started(NativeProcess, client, NEW)
+    for _ in range(TTL_S):
+        await run_for(registry, 1, new)
+        assert (await old.client.request("PUT", f"{PATH}/heartbeat?lease={lease}")).status == 409
+    response = await client.request("GET", "/api/v1/namespaces/default/services/web/refusals")
+    assert [rival["source"] for rival in response.json["rivals"]] == [OLD]
+
+
+async def test_refused_heartbeats_cost_one_write_for_each_ttl(client, registry):
+    old = await started(NativeProcess, client, OLD)
+    new = await started(NativeProcess, client, NEW)
+    index, revision = registry.index, registry.store.revision
+    await run_for(registry, 4 * TTL_S, old, new)
+    assert registry.index - index == 4
+    assert registry.store.revision == revision
+
+
 # Who keeps working
 
 

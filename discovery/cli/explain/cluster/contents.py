@@ -1,10 +1,11 @@
-"""Rules about what the registry holds: its syncs, quotas and eviction brakes. No I/O."""
+"""Rules about what the registry holds: its syncs, quotas, eviction brakes and disputed IDs. No I/O."""
 
 from collections.abc import Iterator
 from typing import Final
 
 from discovery.base.reserved_keys import sync_keys, sync_tokens
 from discovery.base.text import counted
+from discovery.cli.explain import rivals
 from discovery.cli.explain.cluster.facts import ClusterFacts, Finding
 
 QUOTA_PERCENT_ADVICE: Final = 80
@@ -66,6 +67,17 @@ def check_quotas(facts: ClusterFacts) -> Iterator[Finding]:
             token = quota.token or "name visible to operators only"
             what = f"has a token ({token}) that uses {used:,} of its share of {limit:,} {resource}"
             yield Finding("advice", "", what, remedy)
+
+
+def check_rivals(facts: ClusterFacts) -> Iterator[Finding]:
+    """Report the instance IDs that two live processes use, as advice, because the cluster itself works."""
+    found = facts.outages.rivals if facts.outages else []
+    for rival in found[: rivals.LISTED_MAX]:
+        name = f"{rival.namespace}/{rival.service}/{rival.id}"
+        yield Finding("advice", "", f"has two live processes for {name}: {rivals.describe(rival)}", rivals.REMEDY)
+    if len(found) > rivals.LISTED_MAX:
+        what = f"has {counted(len(found) - rivals.LISTED_MAX, 'further ID')} with two live processes"
+        yield Finding("advice", "", what, "see `outages.rivals` in `discovery status --json`")
 
 
 def check_brakes(facts: ClusterFacts) -> Iterator[Finding]:

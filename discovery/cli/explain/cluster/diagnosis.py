@@ -204,6 +204,7 @@ RULES: Final[tuple[Callable[[ClusterFacts], Iterator[Finding]], ...]] = (
     contents.check_syncs,
     contents.check_sync_tokens,
     contents.check_quotas,
+    contents.check_rivals,
     contents.check_brakes,
     quorum.check_versions,
 )

@@ -7,6 +7,8 @@ import msgspec
 import pytest
 
 from discovery.api.schema.responses.cluster import Member, Process, Quota
+from discovery.api.schema.responses.outages import Outages
+from discovery.api.schema.responses.rivals import RivalView
 from discovery.base import conditions, feature_levels
 from discovery.base.conditions import Condition
 from discovery.base.traffic import nat
@@ -52,6 +54,11 @@ def metric(name: str, value: float, **labels: str) -> dict[str, Any]:
 def synced(times: int, seconds: float) -> NodeReport:
     metrics = {"discovery_disk_syncs_total": [({}, times)], "discovery_disk_sync_seconds_total": [({}, seconds)]}
     return node("n2", metrics=metrics)
+
+
+def with_rivals(count):
+    rivals = [RivalView("default", "web", f"w{n}", "10.0.0.1", "10.0.0.1:80", "10.0.0.2:80", 70) for n in range(count)]
+    return msgspec.structs.replace(facts_with(), outages=Outages([], 0, 0, 0, False, rivals))
 
 
 def with_quota(used: int, token_used: int = 0) -> ClusterFacts:
@@ -168,6 +175,7 @@ CASES: list[tuple[ClusterFacts, dict[str, str], dict[str, str]]] = [
     (with_quota(80), {}, {"": "uses 80% of its keys quota"}),
     (with_quota(95), {"": "uses 95% of its keys quota"}, {}),
     (with_quota(40, 40), {}, {"": "token (a) that uses 40 of its share of 50 keys"}),
+    (with_rivals(1), {}, {"": "two live processes for default/web/w0: the instance is at 10.0.0.2:80, and the one at"}),
     (facts_with(cluster={"braked": 3}), {}, {"": "is holding back 3 expired leases"}),
     (
         facts_with(n2=node("n2", **metric("dns_upstream_up", 0, upstream="10.0.0.53:53"))),
