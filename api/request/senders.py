@@ -12,6 +12,7 @@ from aiohttp import web
 from multidict import istr
 
 from discovery.api.request.context import Call
+from discovery.api.request.facts import Fact
 from discovery.api.request.loopback import NOTE
 from discovery.api.schema import codec
 from discovery.base import feature_levels
@@ -130,7 +131,12 @@ async def _note_heartbeats(call: Call, beats: Iterable[ClientBeat], sender: Send
 async def note_heartbeat(call: Call, names: _Names, sender: Sender, lease: int = 0) -> bool:
     """Record now and then that a rival lives, for ``status`` and ``explain``. Return whether that was due."""
     record = call.store.instance(*names)
-    if record is None or not call.store.holders(record).needs_note(sender, lease, now_ms()):
+    if record is None:
+        return False
+    holders = call.store.holders(record)
+    # An edge names the leases of its copy in a batch, so a wrong one there shows no process.
+    is_unfounded = Fact.RENEWS_INSTANCES in call.facts and holders.rival_of(sender, lease) is None
+    if is_unfounded or not holders.needs_note(sender, lease, now_ms()):
         return False
     await note(call, NoteRival(*names, sender, lease))
     return True

@@ -237,6 +237,16 @@ async def test_loser_that_names_its_lease_is_reported(client, registry):
     assert [rival["source"] for rival in response.json["rivals"]] == [OLD]
 
 
+async def test_outdated_lease_in_the_batch_of_an_edge_makes_no_rival(client, registry):
+    process = NativeProcess(client.remote(OLD), OLD)
+    lease = (await process.register()).json["lease"]["id"]
+    await process.start()
+    await client.remote("127.0.0.1").request(
+        "POST", "/api/v1/heartbeats", {"instances": [["default", "web", ID, lease]]}
+    )
+    assert registry.store.rivals.of(("default", "web", ID)) == ()
+
+
 async def test_refused_heartbeats_cost_one_write_for_each_ttl(client, registry):
     old = await started(NativeProcess, client, OLD)
     new = await started(NativeProcess, client, NEW)
