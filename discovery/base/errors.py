@@ -5,7 +5,7 @@ The state machine's ``apply`` never raises. It returns a :class:`discovery.base.
 after a :class:`ServerError` it may retry.
 """
 
-from typing import Any, ClassVar, Final
+from typing import Any, ClassVar
 
 import msgspec
 
@@ -183,17 +183,9 @@ class Queued(OutcomeUnknown):
 
 
 class CorruptData(RegistryError):
-    """A data file is corrupt before its tail, so the node stops. The message gives the file, offset and remedy."""
+    """A data file is corrupt before its tail, so the node stops. The message gives the file and the offset."""
 
     code, title = "corrupt_data", "Corrupt data"
-
-
-REPLACE_MEMBER: Final = (
-    "To recover, keep a copy of the data directory, empty it, remove this node from the cluster and add it again (the "
-    "other nodes send it all data). Restore a backup of the directory only if this node has not run since the backup: "
-    "an older copy lacks votes and writes."
-)
-"""The remedy for a corrupt log or snapshot."""
 
 
 class ConfigError(RegistryError):

@@ -118,6 +118,8 @@ EPHEMERAL_EDGES: Final = 17
 """The record of an edge says whether it is ephemeral, and an edge can leave."""
 HOLDERS: Final = 17
 """An instance records the process that registered it. One that it has replaced can no longer change it."""
+WAL_SUFFIX: Final = 17
+"""The segments of the Raft log end in ``.wal``, because cleanup jobs delete ``*.log``."""
 FLOOR: Final = 16
 """The level of the previous release. A peer below it is refused, and a leader raises the cluster to it at once."""
 LEVEL: Final = 17

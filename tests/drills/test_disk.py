@@ -207,7 +207,7 @@ def test_failed_sync_stops_the_node_and_keeps_acknowledged_writes(
         log = node.log()
         assert "cannot write the Raft log" in log
         assert "fsync failed" in log
-        assert re.search(r"raft/wal-[0-9a-f]{16}\.log", log)
+        assert re.search(r"raft/wal-[0-9a-f]{16}\.(log|wal)", log)
         assert log.count("restarting it in") == 0, "the supervisor must not loop"
         node.restart()
         assert acknowledged <= keys(node) <= acknowledged | {"never"}
@@ -329,7 +329,7 @@ def test_corruption_stops_the_daemon_with_file_offset_and_remedy(intact_data: Pa
         assert node.start().wait_exit() == 1
     log = node.log()
     assert f"{victim}: damaged at offset " in log
-    assert ("To fix this, restore" if kind == "identity" else "To recover, keep a copy") in log
+    assert "Do not delete the data directory" in log
     assert "restarting it in" not in log
 
 
@@ -341,7 +341,7 @@ def _damage(data: Path, kind: str) -> str:
         name = f"snapshot-{2:016x}-{1:016x}"
         (data / "raft" / name).write_bytes(b"DSS1 and so on")
         return name
-    log = min((data / "raft").glob("wal-*.log"))
+    log = min((data / "raft").glob("wal-*"))
     content = bytearray(log.read_bytes())
     content[40] ^= 1
     log.write_bytes(content)

@@ -26,7 +26,7 @@ def test_corrupt_log_stops_one_node_and_a_directory_copy_restores_it(live_cluste
     output = damaged.log()
     assert log.name in output
     assert "offset" in output
-    assert "To recover, keep a copy" in output
+    assert "discovery members remove n3" in output
     assert live_cluster["n2"].request("PUT", "kv/meanwhile", b"1").status == 200
     wipe(damaged)
     copy.rename(damaged.data)

@@ -101,7 +101,7 @@ def test_downgrade_fails_once_the_feature_level_has_risen(older: Node) -> None:
     older.start().wait_ready()
     eventually(lambda: identity(older).get("level") == LEVEL, 30, "the level in the identity")
     older.kill()
-    assert identity(older)["format"] == 2, "a version without feature levels must reject this format"
+    assert identity(older)["format"] == 4, "0.12.0 must reject this format before it looks for its log"
 
     (older.data / "identity.json").write_text(json.dumps(identity(older) | {"level": LEVEL + 1}))
     assert older.start().wait_exit(60) == 2

@@ -167,7 +167,7 @@ async def test_member_with_a_missing_log_refuses_to_start(members):
     await members.stop("n1")
     for file in (members.path / "n1" / "raft").iterdir():
         file.unlink()
-    with pytest.raises(CorruptData, match=r"the log of this member is missing.*only if this node has not run since"):
+    with pytest.raises(CorruptData, match="the log of this member is missing"):
         await members.start("n1")
 
 

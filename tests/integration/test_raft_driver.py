@@ -70,6 +70,11 @@ class Fakes:
         return list(chunks)
 
     # the log
+    is_damaged = False
+
+    def check(self):
+        pass
+
     def write(self, batch):
         self.order.append("sync begins")
         self.disk.wait(5.0)

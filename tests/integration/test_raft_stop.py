@@ -1,4 +1,4 @@
-"""The snapshot that a member takes when it stops, and the log that it keeps when it starts again."""
+"""The snapshot that a member takes when it stops, and the files that it has when it starts again."""
 
 import asyncio
 import shutil
@@ -7,10 +7,12 @@ import threading
 
 import pytest
 
+from discovery.base import feature_levels
 from discovery.base.errors import DiskFull
 from discovery.cluster.raft import Raft, RaftConfig, driver
 from discovery.cluster.raft.protocol.types import RaftSettings
 from discovery.cluster.raft.storage import snapshots
+from discovery.cluster.raft.storage.data_dir import DataDirectory
 from harness.fakes.raft_member import ItemsMachine
 from harness.waiting import until
 
@@ -18,11 +20,11 @@ SETTINGS = RaftSettings(snapshot_bytes=80_000, startup_retained_bytes=5_000)
 COMMANDS = [b"%04d" % number * 250 for number in range(20)]  # a quarter of the snapshot interval
 
 
-async def start(directory, node="n1", peers=None, sock=None):
+async def start(directory, node="n1", peers=None, sock=None, **options):
     machine = ItemsMachine()
     address = peers[node] if peers else "127.0.0.1:1"
     sizes = {"settings": SETTINGS, "segment_bytes": 10_000, "retained_bytes": 20_000}
-    config = RaftConfig(node, "cluster.local", directory, peers or {}, address, **sizes)
+    config = RaftConfig(node, "cluster.local", directory, peers or {}, address, **sizes, **options)
     raft = Raft(config, machine, fatal=lambda *error: pytest.fail(str(error)))
     await raft.start([sock or socket.create_server(("127.0.0.1", 0))])
     return raft, machine
@@ -129,3 +131,51 @@ async def test_start_keeps_only_the_end_of_the_log_before_the_snapshot_in_memory
     status = raft._engine.status()
     await raft.stop()
     assert status.snapshot_index - status.first_index == 5
+
+
+def suffixes(directory):
+    return {file.suffix for file in (directory / "raft").glob("wal-*")}
+
+
+async def test_segments_keep_their_old_names_until_the_level_rises(tmp_path):
+    raft, _ = await start(tmp_path, level=feature_levels.FLOOR)
+    await until(lambda: raft.status().ready, what="a leader")
+    shutil.rmtree(tmp_path / "raft")
+    for command in COMMANDS:
+        await raft.propose(command, 30.0)
+    await raft.stop()
+    assert suffixes(tmp_path) == {".log"}
+
+    raft, _ = await start_and_write(tmp_path, [])
+    await until(lambda: suffixes(tmp_path) == {".wal"}, what="the new names")
+    await raft.stop()
+    assert await items_after_restart(tmp_path) == COMMANDS
+
+
+async def test_loss_of_a_closed_segment_is_repaired(tmp_path):
+    raft, _ = await start_and_write(tmp_path, COMMANDS)
+    await until(lambda: suffixes(tmp_path) == {".wal"}, what="the new names")
+    min((tmp_path / "raft").glob("wal-*")).unlink()
+    await until(lambda: raft.file_loss is not None and raft.file_loss.is_repaired, what="the repair")
+    await raft.stop()
+    assert await items_after_restart(tmp_path) == COMMANDS
+
+
+async def test_member_spares_another_nodes_directory_and_refuses_writes_until_it_is_gone(tmp_path):
+    data = tmp_path / "data"
+    raft, _ = await start_and_write(data, COMMANDS)
+    other = DataDirectory(tmp_path / "other")
+    identity = other.identity("n2", "cluster.local")
+    other.close()
+    data.rename(tmp_path / "moved")
+    other.path.rename(data)
+
+    with pytest.raises(DiskFull, match="holds the data of another node"):
+        await raft.propose(b"refused", 30.0)
+    assert identity.incarnation in (data / "identity.json").read_text()
+
+    data.rename(other.path)
+    await until(lambda: raft.status().ready, what="the repair")
+    await raft.propose(b"accepted", 30.0)
+    await raft.stop()
+    assert await items_after_restart(data) == [*COMMANDS, b"accepted"]

@@ -4,7 +4,8 @@ Each event or deadline leads to a *pass*:
 
 1. Step the engine. Send the messages that need no sync (``Output.early``), such as appends, and resolve the futures of
    leadership confirmations and reads.
-2. Write and sync the log. Events that arrive meanwhile only advance confirmation rounds.
+2. Write and sync the log. Events that arrive meanwhile only advance confirmation rounds. If a file was lost,
+   this step writes the whole state again.
 3. Send the messages that had to wait for the sync (``Output.late``): votes and acknowledgments.
 4. Resolve the futures of finished writes. If the pass applied a configuration, its reads are resolved only now.
 
@@ -16,7 +17,6 @@ log, and others write and load snapshots. An exception in a pass or a failed syn
 import asyncio
 import concurrent.futures
 import logging
-import queue
 import sys
 import threading
 import time
@@ -26,8 +26,9 @@ from typing import Final, Protocol
 from discovery.base.errors import CorruptData, DiskFull, InvalidInput
 from discovery.base.system.abort import abort_process
 from discovery.cluster.raft.core.engine import Engine
+from discovery.cluster.raft.log_writer import LogWriter, Storage
 from discovery.cluster.raft.protocol import messages
-from discovery.cluster.raft.protocol.types import Job, Machine, Output, SnapshotStore, run_job
+from discovery.cluster.raft.protocol.types import Job, Machine, Output, SaveSnapshot, SnapshotStore, run_job
 
 logger: Final = logging.getLogger(__name__)
 _CLOSE_TIMEOUT_S: Final = 5.0
@@ -39,13 +40,6 @@ _TIMER_RESOLUTION_S: Final = 0.001
 """uvloop rounds delays to whole milliseconds, so a shorter timer would fire at once."""
 
 
-class WritableLog(Protocol):
-    """The part of the log that the writer thread uses."""
-
-    def write(self, batch: bytes) -> None:
-        """Append a batch and sync it (blocking)."""
-
-
 class PeerTransport(Protocol):
     """The part of the transport that the driver uses."""
 
@@ -54,50 +48,6 @@ class PeerTransport(Protocol):
 
     def mark_processed(self) -> None:
         """Report that all received messages are processed, so that paused connections resume reading."""
-
-
-class LogWriter:
-    """A thread that writes batches in order. Writes never overlap, so this is cheaper and steadier than a pool.
-
-    Args:
-        on_written: called in the event loop after each write, with ``None`` if the batch is durable or with the error
-            if the disk is full. Any other failure ends the process.
-    """
-
-    def __init__(
-        self,
-        wal: WritableLog,
-        on_written: Callable[[DiskFull | None], None],
-        fatal: Callable[[str, BaseException], object],
-    ) -> None:
-        self._wal = wal
-        self._on_written = on_written
-        self._fatal = fatal
-        self._batches: queue.SimpleQueue[bytes | None] = queue.SimpleQueue()
-        self._loop = asyncio.get_running_loop()
-        self._thread = threading.Thread(target=self._run, name="log writer", daemon=True)
-        self._thread.start()
-
-    def write(self, batch: bytes) -> None:
-        """Queue a batch."""
-        self._batches.put(batch)
-
-    def close(self) -> None:
-        """Finish the queued writes and stop the thread."""
-        self._batches.put(None)
-        self._thread.join(_CLOSE_TIMEOUT_S)
-
-    def _run(self) -> None:
-        while (batch := self._batches.get()) is not None:
-            disk_full: DiskFull | None = None
-            try:
-                self._wal.write(batch)
-            except DiskFull as error:
-                disk_full = error
-            except BaseException as error:
-                self._fatal("cannot write the Raft log", error)
-                return
-            self._loop.call_soon_threadsafe(self._on_written, disk_full)
 
 
 class Driver:
@@ -111,7 +61,7 @@ class Driver:
     def __init__(
         self,
         engine: Engine,
-        wal: WritableLog,
+        storage: Storage,
         snapshots: SnapshotStore,
         machine: Machine,
         transport: PeerTransport,
@@ -120,6 +70,7 @@ class Driver:
         fatal: Callable[[str, BaseException], object] = abort_process,
     ) -> None:
         self._engine = engine
+        self._storage = storage
         self._snapshots = snapshots
         self._machine = machine
         self._transport = transport
@@ -129,7 +80,8 @@ class Driver:
         self._loop = asyncio.get_running_loop()
         # By default a thread that builds a snapshot would hold the GIL, and block the event loop, for 5 ms at a time.
         sys.setswitchinterval(min(sys.getswitchinterval(), _SWITCH_INTERVAL_S))
-        self._writer = LogWriter(wal, self._on_written, fatal)
+        self._writer = LogWriter(storage, self._on_written, self._on_damaged, fatal)
+        self._rewritten: SaveSnapshot | None = None  # the state that is being written again
         self._jobs: set[asyncio.Future[object]] = set()
 
         self._running = False
@@ -166,7 +118,7 @@ class Driver:
         """
         if self._running:
             await self._run_last_pass()
-        await self._loop.run_in_executor(None, self._writer.close)
+        await self._loop.run_in_executor(None, self._writer.close, _CLOSE_TIMEOUT_S)
         if self._jobs:  # the next process to use the directory would delete their unfinished files
             _, unfinished = await asyncio.wait(self._jobs, timeout=_CLOSE_TIMEOUT_S)
             for work in unfinished:
@@ -175,6 +127,7 @@ class Driver:
     async def _run_last_pass(self) -> None:
         self._running = False
         await self._wait_for_sync()
+        await self._writer.check(_CLOSE_TIMEOUT_S)  # the last chance to replace a lost file
         self._engine.prepare_stop()
         self._guarded(self._begin_pass)
         await self._wait_for_sync()
@@ -248,7 +201,14 @@ class Driver:
             self._guarded(self._step_rounds)
 
     def _on_written(self, disk_full: DiskFull | None) -> None:
-        self._guarded(self._end_sync, disk_full)
+        if disk_full is None and self._storage.is_damaged:
+            self._guarded(self._rewrite)
+        else:
+            self._guarded(self._end_sync, disk_full)
+
+    def _on_damaged(self) -> None:
+        self._engine.request_batch()
+        self.wake()
 
     def _on_timer(self) -> None:
         self._timer = None
@@ -308,11 +268,22 @@ class Driver:
             else:  # the reader must see the new members and feature level, which ``after_pass`` publishes
                 self._waiting_reads += output.readable
 
+    def _rewrite(self) -> None:
+        """Write the whole state as part of the current sync. Until then no pass runs, and nothing is acknowledged."""
+        if self._jobs:  # two threads must not write snapshots at the same time
+            next(iter(self._jobs)).add_done_callback(lambda _: self._guarded(self._rewrite))
+            return
+        self._rewritten = self._engine.applied_state()
+        self._writer.rewrite(self._rewritten if self._rewritten.index > 1 else None)
+
     def _end_sync(self, disk_full: DiskFull | None) -> None:
         """Report the outcome of the write to the engine. If the disk is full, drop the late messages."""
         output = self._syncing
         self._syncing = None
         assert output is not None
+        if self._rewritten is not None and disk_full is None:
+            self._engine.job_done(self._rewritten, None)
+        self._rewritten = None
         was_full = self._disk_full
         self._disk_full = disk_full is not None
         if disk_full is not None:
@@ -392,6 +363,8 @@ class Driver:
         if future.cancelled():
             return
         error = future.exception()
+        if isinstance(error, FileNotFoundError):  # deleted meanwhile; to exit could lose the only good copy
+            error = DiskFull(f"{error.filename} was deleted")
         if isinstance(error, DiskFull):
             logger.error("cannot store a snapshot, will retry: %s", error.detail)
         elif error is not None and not isinstance(error, CorruptData):

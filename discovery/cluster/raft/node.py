@@ -22,7 +22,7 @@ import msgspec
 
 from discovery.base import feature_levels, limits
 from discovery.base.credentials.cert_reloader import CertReloader
-from discovery.base.errors import REPLACE_MEMBER, ConfigError, CorruptData, NotApplied, OutcomeUnknown, Unavailable
+from discovery.base.errors import ConfigError, CorruptData, NotApplied, OutcomeUnknown, Unavailable
 from discovery.base.system.abort import abort_process
 from discovery.cluster.raft import status_report
 from discovery.cluster.raft.admin import AddressUpdater, Admin, MemberHooks
@@ -32,8 +32,10 @@ from discovery.cluster.raft.membership import Membership, format_ids
 from discovery.cluster.raft.peers import PeerManager
 from discovery.cluster.raft.pending_calls import PendingCalls
 from discovery.cluster.raft.protocol.configuration import Change, Configuration
+from discovery.cluster.raft.protocol.status import FileLoss
 from discovery.cluster.raft.protocol.types import Machine, RaftSettings, RaftStatus
 from discovery.cluster.raft.storage.data_dir import DataDirectory
+from discovery.cluster.raft.storage.keeper import Keeper
 from discovery.cluster.raft.storage.snapshots import SnapshotStore
 from discovery.cluster.raft.storage.wal import Wal
 from discovery.cluster.raft.transport.handshake import SECRET_BYTES_MIN
@@ -54,6 +56,7 @@ class RaftConfig(msgspec.Struct, frozen=True):
         version: the program version announced to peers.
         level: the highest feature level that this node supports.
         segment_bytes, retained_bytes: log sizes, see :meth:`.storage.wal.Wal.open`.
+        held_files: glob patterns of the other files that the node puts back if its directory is deleted.
     """
 
     node: str
@@ -70,6 +73,7 @@ class RaftConfig(msgspec.Struct, frozen=True):
     segment_bytes: int = limits.WAL_SEGMENT_BYTES
     retained_bytes: int = limits.LOG_RETAINED_BYTES
     external_url: str = ""
+    held_files: tuple[str, ...] = ()
 
 
 _NO_HOOKS: Final = MemberHooks()
@@ -97,7 +101,7 @@ class Raft:
     ) -> None:
         _validate_config(config)
         self._config, self._machine, self._fatal = config, machine, fatal
-        self._directory = DataDirectory(config.directory)
+        self._directory = DataDirectory(config.directory, config.held_files)
         self._disk = self._directory.raft()
         identity = self._directory.identity(config.node, config.zone)
         self._wal = Wal.open(
@@ -107,8 +111,9 @@ class Raft:
             retained_bytes=config.retained_bytes,
         )
         if identity.bootstrapped and self._wal.blank:
-            raise CorruptData(f"{self._disk.path}: the log of this member is missing. {REPLACE_MEMBER}")
+            raise CorruptData(f"{self._disk.path}: the log of this member is missing")
         self._snapshots = SnapshotStore(self._disk)
+        self._files = Keeper(self._directory, self._disk, self._wal, self._snapshots)
         configured = {**config.peers, config.node: config.raft}
         self._members = Membership(
             self._directory,
@@ -311,6 +316,11 @@ class Raft:
         """The connections to the peers."""
         return self._peers.transport
 
+    @property
+    def file_loss(self) -> FileLoss | None:
+        """The latest loss of a file since the start."""
+        return self._files.loss
+
     def announce_backup(self) -> None:
         """Tell peers in the handshake that this node has a backup to restore. Call it before :meth:`start`."""
         self._members.has_backup = True
@@ -377,7 +387,7 @@ class Raft:
         )
         engine.before_round = self._before_round
         transport = self._peers.transport
-        self._driver = Driver(engine, self._wal, self._snapshots, self._machine, transport, fatal=self._fatal)
+        self._driver = Driver(engine, self._files, self._snapshots, self._machine, transport, fatal=self._fatal)
         return engine, self._driver
 
     def _not_operational(self) -> str:

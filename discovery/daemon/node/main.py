@@ -45,7 +45,7 @@ from discovery.daemon.frontend import mounted
 from discovery.daemon.frontend.control import Control, run_supervised, when_unlocked
 from discovery.daemon.frontend.own_host import OwnHost
 from discovery.daemon.frontend.servers import Frontend, report_liveness
-from discovery.daemon.node import live_recovery, self_registration
+from discovery.daemon.node import damage, live_recovery, self_registration
 from discovery.daemon.node.agent import REGISTERING, NodeAgent
 from discovery.daemon.node.backups import Backups
 from discovery.daemon.node.bootstrap import Bootstrap
@@ -69,6 +69,7 @@ logger: Final = logging.getLogger("discovery.node")
 
 READY_POLL_S: Final = 0.02
 HTTPS_PORT: Final = 443
+_HELD_FILES: Final = ("tls/*", "operator-token", "agent-id", "external-urls")  # nothing else would write them again
 
 
 class Node:
@@ -138,6 +139,7 @@ class Node:
         own = (self._bootstrap, self._backups, self._ports, control, self._certificates, self._client_files, self._host)
         parts = (*own, reconciler.files, registry.agents.wall_clock, self._host_monitor)
         registry.conditions += [part.conditions for part in parts]
+        registry.conditions.append(lambda: damage.conditions(self._raft.file_loss, time.time()))
         registry.conditions += [monitor(registry).conditions for monitor in self._mounted.monitors]
 
     def _local_services(self) -> LocalServices:
@@ -156,10 +158,8 @@ class Node:
             when_unlocked(lambda: live_recovery.run_pending(config.directory, time.time()))
             return when_unlocked(lambda: Raft(config, self._registry, fatal=self._on_fatal, hooks=hooks))
         except OSError as error:  # a full disk raises DiskFull instead
-            raise CorruptData(
-                f"cannot read the data directory: {error}. Repair the disk and start the node again, "
-                "or add it as a new member with an empty directory on a new disk"
-            ) from error
+            cause = f"cannot read the data directory: {error}"
+            raise CorruptData(f"{cause}. Repair the disk and start the node again, or else go on as follows") from error
 
     def _on_fatal(self, task_name: str, error: BaseException) -> NoReturn:
         """Exit after a fatal Raft error. After a disk error, also stop the supervisor from restarting the node.
@@ -338,6 +338,7 @@ def _raft_config(settings: NodeSettings, certificates: Certificates) -> RaftConf
         secret=certificates.secret(),
         keeper=certificates.peer,
         version=discovery.__version__,
+        held_files=_HELD_FILES,
     )
 
 
@@ -367,6 +368,6 @@ async def _serve(settings: NodeSettings, control: Control) -> int:
         logger.error("the node cannot start: %s", error.detail)
         return 1  # the supervisor restarts the process
     except CorruptData as error:
-        control.fatal(1, error.detail)
+        control.fatal(1, f"{error.detail}. {damage.advice(settings.config)}")
         return 1
     return 0

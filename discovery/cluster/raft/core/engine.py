@@ -304,6 +304,17 @@ class Engine:
         self._stopping = True
         self._inbox.append((self._core.wal.flush_commit, ()))
 
+    def request_batch(self) -> None:
+        """Make the next pass write a batch, even if nothing has changed."""
+        self._inbox.append((self._core.wal.request_batch, ()))
+
+    def applied_state(self) -> SaveSnapshot:
+        """Return a job that saves the applied state. Pass its result to :meth:`job_done`."""
+        core = self._core
+        self._bytes_at_snapshot = core.wal.bytes_written
+        members = core.configurations.at(core.applied)
+        return SaveSnapshot(core.applied, core.term_at(core.applied), self._machine.snapshot(), members)
+
     def job_done(self, job: Job, result: Any) -> None:
         """Queue the result of a job: its return value, CorruptData or DiskFull."""
         self._inbox.append((self._on_job_done, (job, result)))
@@ -898,12 +909,10 @@ class Engine:
         is_needed = bool(retry.cause) or self._snapshot_threshold_reached()
         if not is_needed or frozen.now < retry.retry_at:
             return
-        members = core.configurations.at(core.applied)
-        if members.level < feature_levels.FLOOR:
+        if core.configurations.at(core.applied).level < feature_levels.FLOOR:
             return  # the older release must be able to take its data directory back
         self._saving = True
-        self._bytes_at_snapshot = core.wal.bytes_written
-        self._jobs.append(SaveSnapshot(core.applied, core.term_at(core.applied), self._machine.snapshot(), members))
+        self._jobs.append(self.applied_state())
 
     def _snapshot_threshold_reached(self) -> bool:
         """Require as many log bytes as the last snapshot had, so that snapshot cost stays proportional to writes."""

@@ -10,7 +10,7 @@ thread. Hazard numbers refer to ``docs/internals/raft.md``.
 
 from typing import Any
 
-from discovery.base.errors import REPLACE_MEMBER, CorruptData, DiskFull
+from discovery.base.errors import CorruptData, DiskFull
 from discovery.cluster.raft.core.syncobj import Core
 from discovery.cluster.raft.protocol.configuration import Configuration
 from discovery.cluster.raft.protocol.entries import NO_OP
@@ -154,14 +154,10 @@ def reconcile(wal: Log, snapshot: SnapshotFile | None) -> None:
     first = wal[0][1]
     if snapshot is None:
         if first > 1:
-            raise CorruptData(
-                f"the log begins at entry {first}, but there is no snapshot of the earlier entries. {REPLACE_MEMBER}"
-            )
+            raise CorruptData(f"the log begins at entry {first}, but there is no snapshot of the earlier entries")
         return
     if first > snapshot.index:
-        raise CorruptData(
-            f"the snapshot ends at entry {snapshot.index}, but the log begins at {first}. {REPLACE_MEMBER}"
-        )
+        raise CorruptData(f"the snapshot ends at entry {snapshot.index}, but the log begins at {first}")
     if not has_entry(wal, snapshot.index, snapshot.term):
         wal.clear()
         wal.add(NO_OP, snapshot.index, snapshot.term)

@@ -94,6 +94,20 @@ class MemberStatus(msgspec.Struct, frozen=True):
     external_url: str = ""
 
 
+class FileLoss(msgspec.Struct, frozen=True):
+    """A file that another program has deleted, replaced or truncated under the running node.
+
+    Args:
+        what: a sentence such as "/var/lib/discovery/identity.json was deleted".
+        time_s: the Unix time at which the node noticed it.
+        is_repaired: whether the node has written its state again.
+    """
+
+    what: str
+    time_s: float
+    is_repaired: bool = False
+
+
 class DiskStatus(msgspec.Struct, frozen=True):
     """Sizes and write statistics of the data directory.
 

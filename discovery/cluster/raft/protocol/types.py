@@ -128,6 +128,9 @@ class Log(Protocol):
     def flush_commit(self) -> None:
         """Make the next :meth:`take` return a batch even if only the commit index has advanced."""
 
+    def request_batch(self) -> None:
+        """Make the next :meth:`take` return a batch even if nothing has changed."""
+
     def take(self) -> bytes | None:
         """Return the changes since the last call as one batch, or ``None``."""
 

@@ -8,6 +8,8 @@ id but another incarnation does not vote or count, because it has lost its votes
 import contextlib
 import fcntl
 import os
+import threading
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
@@ -17,17 +19,16 @@ from discovery.base import feature_levels
 from discovery.base.errors import ConfigError, CorruptData
 from discovery.cluster.raft.protocol.identity import Identity
 from discovery.cluster.raft.storage.disk import RealDisk
+from discovery.cluster.raft.storage.held_files import HeldFiles
 
-FORMAT: Final = 3
+FORMAT: Final = 4
+_FORMAT_BEFORE_WAL_SUFFIX: Final = 3
 _FORMAT_BEFORE_RECOVERY: Final = 2
 _FORMAT_BEFORE_LEVELS: Final = 1  # written as long as possible, so that versions without feature levels can read it
 IDENTITY_FILE: Final = "identity.json"
 _LOCK_FILE: Final = "lock"
 _SUBDIRECTORIES: Final = ("raft",)
-_REMEDY: Final = (
-    "To fix this, restore the file from a copy, or empty the directory, remove this node from the cluster "
-    "and add it again."
-)
+_REMEDY: Final = "If you have a copy of that file, put it back"
 
 
 class DirectoryInUse(ConfigError):
@@ -40,14 +41,21 @@ class DataDirectory:
     Layout: ``identity.json``, ``lock``, ``raft/`` (log and snapshots).
     """
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, held: Sequence[str] = ()) -> None:
         """Lock ``path``, creating it if necessary.
+
+        Args:
+            held: glob patterns of the other files that :meth:`restore` puts back.
 
         Raises:
             DirectoryInUse: another process holds the lock.
             ConfigError: the directory cannot be created or written.
         """
         self.path = path
+        self._held = HeldFiles(path, held)
+        self._identity: Identity | None = None  # as on the disk
+        self._identity_bytes: int | None = None
+        self._storing = threading.RLock()  # the log's thread checks the identity, and another one stores it
         try:
             self._disk = RealDisk(path)
             self._lock = _acquire_lock(path / _LOCK_FILE)
@@ -65,11 +73,16 @@ class DataDirectory:
             ConfigError: the directory belongs to another node or zone, or has a newer format.
             CorruptData: the file is damaged, or is missing although a log exists.
         """
-        return (
-            _read_identity(self.path, node, zone)
-            if IDENTITY_FILE in self._disk.list()
-            else self._create_identity(node, zone)
-        )
+        if IDENTITY_FILE not in self._disk.list():
+            return self._create_identity(node, zone)
+        self._identity = _read_identity(self.path, node, zone)
+        self._identity_bytes = self._disk.size(IDENTITY_FILE)
+        return self._identity
+
+    @property
+    def stored_level(self) -> int:
+        """The feature level in the identity file, which keeps older versions from using the directory."""
+        return feature_levels.BASE if self._identity is None else self._identity.level
 
     def stored_identity(self) -> Identity:
         """Read the identity without checking it against a node's options. Raises ConfigError or CorruptData."""
@@ -81,14 +94,68 @@ class DataDirectory:
         content = msgspec.to_builtins(identity)  # omits default values, so that older versions can read the file
         content = {**content, "cluster": identity.cluster, "members": content.get("members", {})}
         content["format"] = _oldest_format(identity)
-        self._disk.create(temporary)
-        self._disk.append(temporary, msgspec.json.format(msgspec.json.encode(content), indent=2) + b"\n")
-        self._disk.sync(temporary)
-        self._disk.rename(temporary, IDENTITY_FILE)
-        self._disk.sync_dir()
+        data = msgspec.json.format(msgspec.json.encode(content), indent=2) + b"\n"
+        with self._storing:
+            self._disk.create(temporary)
+            self._disk.append(temporary, data)
+            self._disk.sync(temporary)
+            self._disk.rename(temporary, IDENTITY_FILE)
+            self._disk.sync_dir()
+            self._identity, self._identity_bytes = identity, len(data)
+
+    def damage(self) -> str:
+        """Say what another program has done to the identity or the lock; "" if they are intact (blocking)."""
+        with self._storing:
+            if damage := self._disk.damage(IDENTITY_FILE, self._identity_bytes):
+                return damage
+        if not self._has_lock():
+            return f"{self.path / _LOCK_FILE} was deleted"
+        self._held.refresh()
+        return ""
+
+    def restore(self) -> None:
+        """Put back the directory, its lock, the held files and the identity (blocking).
+
+        Raises:
+            FileExistsError: the path now leads to the directory of another node, which must stay as it is.
+            OSError, DiskFull: a write failed.
+        """
+        with self._storing:
+            assert self._identity is not None
+            self._disk.restore()
+            if self._is_foreign(self._identity):
+                raise FileExistsError(f"{self.path} now holds the data of another node")
+            if not self._has_lock():
+                # The daemon itself also deletes held files, so only a loss of the whole directory brings them back.
+                self._held.restore()
+                self._lock_again()
+            self.store(self._identity)
+
+    def _is_foreign(self, own: Identity) -> bool:
+        try:
+            return stored_identity(self.path).incarnation != own.incarnation
+        except FileNotFoundError, CorruptData:
+            return False
+        except ConfigError:  # of a later version
+            return True
+
+    def _has_lock(self) -> bool:
+        try:
+            return os.path.samestat(os.fstat(self._lock), (self.path / _LOCK_FILE).stat())
+        except FileNotFoundError:
+            return False
+
+    def _lock_again(self) -> None:
+        try:
+            lock = _acquire_lock(self.path / _LOCK_FILE)
+        except DirectoryInUse as error:
+            raise FileExistsError(error.detail) from error
+        os.close(self._lock)
+        self._lock = lock
 
     def close(self) -> None:
         """Release the lock."""
+        self._held.close()
         self._disk.close()
         os.close(self._lock)
 
@@ -126,8 +193,10 @@ def check_level(path: Path, identity: Identity, known_level: int) -> None:
 
 def _oldest_format(identity: Identity) -> int:
     """Return the oldest format that can hold the identity, so that a downgrade stays possible where it is safe."""
+    if identity.level >= feature_levels.WAL_SUFFIX:
+        return FORMAT  # 0.12.0 looks at the log before the level. It would find none, and advise emptying the directory
     if identity.supersedes or identity.fenced_by or identity.copies or identity.recovering:
-        return FORMAT
+        return _FORMAT_BEFORE_WAL_SUFFIX
     return _FORMAT_BEFORE_RECOVERY if identity.level > feature_levels.BASE else _FORMAT_BEFORE_LEVELS
 
 

@@ -18,6 +18,10 @@ _DISK_FULL_REMEDIES: Final = {
 """The errors that count as a full disk, with their remedies. They are temporary and damage nothing."""
 
 
+class FileLost(DiskFull):
+    """A write failed because its file or directory is gone. Like a full disk, that must not end the process."""
+
+
 class Disk(Protocol):
     """A flat directory of files. A crash may lose any subset of the blocks that are not synced.
 
@@ -72,15 +76,35 @@ class RealDisk:
     def __init__(self, path: Path) -> None:
         """Use the directory ``path``. If it is missing, create it durably with mode 0700."""
         self.path = path
-        missing = [directory for directory in (path, *path.parents) if not directory.exists()]
-        path.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self._descriptors: dict[str, int] = {}
+        self._inodes: dict[str, int] = {}
+        self.restore()
+
+    def restore(self) -> None:
+        """Create the directory if it is missing, and close the files that are no longer in it, to free their space."""
+        missing = [directory for directory in (self.path, *self.path.parents) if not directory.exists()]
+        self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
         for directory in missing:
             sync_directory(directory.parent)
-        self._descriptors: dict[str, int] = {}
+        for name in self._inodes.keys() - set(self.list()):
+            self._forget(name)
+
+    def damage(self, name: str, size: int | None = None) -> str:
+        """Say what another program has done to a file that should have ``size`` bytes; "" if it is intact."""
+        try:
+            status = os.stat(f"{self.path}/{name}")
+        except FileNotFoundError, NotADirectoryError:
+            return f"{self.path / name} was deleted"
+        if self._inodes.setdefault(name, status.st_ino) != status.st_ino:
+            return f"{self.path / name} was replaced"
+        if size is None or status.st_size == size:
+            return ""
+        return f"{self.path / name} was {'truncated' if status.st_size < size else 'changed'}"
 
     def list(self) -> list[str]:
         """Return the file names, in no particular order."""
-        return [entry.name for entry in os.scandir(self.path) if entry.is_file(follow_symlinks=False)]
+        with self._translate_disk_full(""):
+            return [entry.name for entry in os.scandir(self.path) if entry.is_file(follow_symlinks=False)]
 
     def read(self, name: str, offset: int = 0, size: int = -1) -> bytes:
         """Return up to ``size`` bytes from ``offset``; -1 reads to the end."""
@@ -94,10 +118,8 @@ class RealDisk:
 
     def create(self, name: str) -> None:
         """Create an empty file, replacing any file with that name."""
-        self._close_file(name)
-        flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_APPEND | os.O_CLOEXEC
-        with self._translate_disk_full(name):
-            self._descriptors[name] = os.open(self.path / name, flags, 0o600)
+        self._forget(name)
+        self._open(name, os.O_CREAT | os.O_TRUNC)
 
     def append(self, name: str, data: bytes) -> None:
         """Append to an existing file."""
@@ -131,27 +153,37 @@ class RealDisk:
 
     def truncate(self, name: str, size: int) -> None:
         """Truncate the file to ``size`` bytes."""
-        os.ftruncate(self._descriptor(name), size)
+        descriptor = self._descriptor(name)
+        if os.fstat(descriptor).st_size > size:  # to fill a shorter file with zeros would hide its damage
+            os.ftruncate(descriptor, size)
 
     def rename(self, old: str, new: str) -> None:
         """Rename atomically, replacing any file named ``new``."""
         self._close_file(old)
-        self._close_file(new)
+        self._forget(new)
         with self._translate_disk_full(new):
             (self.path / old).rename(self.path / new)
+        if old in self._inodes:
+            self._inodes[new] = self._inodes.pop(old)
 
     def remove(self, name: str) -> None:
         """Remove the file."""
-        self._close_file(name)
-        (self.path / name).unlink()
+        self._forget(name)
+        (self.path / name).unlink(missing_ok=True)
 
     def sync_dir(self) -> None:
         """Make creations, renames and removals durable."""
-        sync_directory(self.path)
+        try:
+            sync_directory(self.path)
+        except FileNotFoundError as error:
+            raise FileLost(f"{self.path} was deleted") from error
 
     def free_bytes(self) -> int:
         """Return the free space available to this user; 0 if there are no free inodes."""
-        stats = os.statvfs(self.path)
+        try:
+            stats = os.statvfs(self.path)
+        except FileNotFoundError:
+            return 0
         return stats.f_bavail * stats.f_frsize if stats.f_favail or not stats.f_files else 0
 
     def close(self) -> None:
@@ -163,6 +195,8 @@ class RealDisk:
     def _translate_disk_full(self, name: str) -> Iterator[None]:
         try:
             yield
+        except (FileNotFoundError, NotADirectoryError) as error:
+            raise FileLost(f"{error.filename} was deleted") from error
         except OSError as error:
             if error.errno not in _DISK_FULL_REMEDIES:
                 raise
@@ -173,8 +207,18 @@ class RealDisk:
 
     def _descriptor(self, name: str) -> int:
         if name not in self._descriptors:
-            self._descriptors[name] = os.open(self.path / name, os.O_WRONLY | os.O_APPEND | os.O_CLOEXEC)
+            self._open(name)
         return self._descriptors[name]
+
+    def _open(self, name: str, flags: int = 0) -> None:
+        with self._translate_disk_full(name):
+            descriptor = os.open(self.path / name, os.O_WRONLY | os.O_APPEND | os.O_CLOEXEC | flags, 0o600)
+        self._descriptors[name] = descriptor
+        self._inodes.setdefault(name, os.fstat(descriptor).st_ino)
+
+    def _forget(self, name: str) -> None:
+        self._close_file(name)
+        self._inodes.pop(name, None)
 
     def _close_file(self, name: str) -> None:
         descriptor = self._descriptors.pop(name, None)

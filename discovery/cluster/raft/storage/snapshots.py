@@ -20,7 +20,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from discovery.base import limits
-from discovery.base.errors import REPLACE_MEMBER, CorruptData, DiskFull
+from discovery.base.errors import CorruptData, DiskFull
 lazy from discovery.cluster.raft.storage.disk import Disk
 
 _HEADER: Final = struct.Struct(">4sQQ")
@@ -43,20 +43,25 @@ class SnapshotFile:
         self.term = term
         self.size = size
         self.digest = digest
+        self.is_replaced = False
 
     def read(self, offset: int, size: int) -> bytes:
         """Return raw bytes for a transfer.
 
         Raises:
-            OSError: a newer snapshot replaced it.
+            OSError: another snapshot replaced it, or it was deleted or truncated.
         """
-        return self._disk.read(self.name, offset, size)
+        data = self._disk.read(self.name, offset, size)
+        # A snapshot that was written again after its loss has the same name, but maybe not the same bytes.
+        if self.is_replaced or len(data) < min(size, self.size - offset):
+            raise FileNotFoundError(self.name)
+        return data
 
     def chunks(self) -> Iterator[bytes]:
         """Yield the chunks that were written, verifying each one first.
 
         Raises:
-            CorruptData: the file is damaged; the error names the file, the offset and the remedy.
+            CorruptData: the file is damaged; the error names the file and the offset.
             OSError: a newer snapshot replaced it.
         """
         _check_header(self._disk, self.name, self.index, self.term)
@@ -217,6 +222,8 @@ class SnapshotStore:
         previous = self.latest()
         if previous is not None and (previous.index, previous.term) > (file.index, file.term):
             file = previous
+        elif previous is not None:
+            previous.is_replaced = True
         self._latest = file
         for name in self._complete_files():
             if name != file.name:
@@ -282,4 +289,4 @@ def _digest(disk: Disk, name: str, size: int) -> bytes:
 
 
 def _corrupt(name: str, offset: int, reason: str) -> CorruptData:
-    return CorruptData(f"{name}: damaged at offset {offset}: {reason}. {REPLACE_MEMBER}")
+    return CorruptData(f"{name}: damaged at offset {offset}: {reason}")

@@ -30,6 +30,7 @@ from discovery.cluster.raft.storage import wal_format
 from discovery.cluster.raft.storage.wal_format import Batch, Entry, Segment, corruption_error, is_segment_name
 lazy from discovery.cluster.raft.storage.disk import Disk
 
+_REWRITTEN: Final = "wal.part"
 _encoder: Final = msgspec.msgpack.Encoder()
 _decoder: Final = msgspec.msgpack.Decoder(Batch)
 
@@ -55,6 +56,7 @@ class Wal:
         self._segments: list[Segment] = []
         self._obsolete: list[Segment] = []
         self._sequence = 1
+        self._suffix = wal_format.OLD_SUFFIX
         self._tail = (0, b"")
         self.bytes_written = 0
         """The total bytes appended since :meth:`open`."""
@@ -77,7 +79,7 @@ class Wal:
             retained_bytes: the minimum size that :meth:`compact` keeps.
 
         Raises:
-            CorruptData: there is damage that a crash cannot cause. The error names the file, offset and remedy.
+            CorruptData: there is damage that a crash cannot cause. The error names the file and the offset.
         """
         wal = cls(disk, wal_format.derive_salt(salt), segment_bytes, retained_bytes)
         names = sorted(filter(is_segment_name, disk.list()))
@@ -179,13 +181,22 @@ class Wal:
 
     @property
     def blank(self) -> bool:
-        """Whether no batch has ever been written."""
-        return self._sequence == 1
+        """Whether the log has no batch: none was ever written, or its files were emptied."""
+        return not self.bytes_retained
+
+    @property
+    def segments(self) -> Sequence[Segment]:
+        """The files of the log, oldest first."""
+        return self._segments
 
     @property
     def bytes_retained(self) -> int:
         """The total size of all segments."""
         return sum(segment.size for segment in self._segments)
+
+    def request_batch(self) -> None:
+        """Make the next :meth:`take` return a batch even if nothing has changed."""
+        self._header_due = True
 
     def take(self) -> bytes | None:
         """Return the changes since the last call as one batch for :meth:`write`, or ``None`` if there are none."""
@@ -218,6 +229,47 @@ class Wal:
         """Write a first, empty batch (blocking), so that a lost log can later be distinguished from a new one."""
         if self.blank:
             self.write(self.take() or _encoder.encode(Batch(self._term, self._vote, self._commit, [])))
+
+    def rewrite(self) -> None:
+        """Replace all segments, whatever has become of them, by one with the entries in memory (blocking).
+
+        It takes the place of :meth:`write` for the last batch. A durable snapshot must cover the earlier entries.
+        """
+        parts = [(0, self.entries)]
+        batch = _encoder.encode(Batch(self._term, self._vote, self._commit, parts))
+        frame = wal_format.encode(batch, self._sequence, self._salt)
+        segment = Segment(self._sequence, self._suffix)
+        # Under its final name, a torn write would pass for a log without entries and without a vote.
+        self._disk.create(_REWRITTEN)
+        try:
+            self._disk.append(_REWRITTEN, frame)
+        except DiskFull:
+            self._disk.remove(_REWRITTEN)
+            raise
+        self._disk.sync(_REWRITTEN)
+        self._disk.rename(_REWRITTEN, segment.name)
+        self._disk.sync_dir()
+        for name in sorted(filter(is_segment_name, self._disk.list())):
+            if name != segment.name:
+                self._disk.remove(name)
+                self._disk.sync_dir()
+
+        segment.size = len(frame)
+        self._sequence += 1
+        self._segments, self._obsolete = [segment], []
+        self._parts, self._taken = [], []
+        self._update_segment_ranges(segment, parts)
+
+    def rename_segments(self) -> None:
+        """Give all segments, also future ones, the suffix of feature level 17 (blocking). Both suffixes open."""
+        self._suffix = wal_format.SUFFIX
+        # The event loop may compact meanwhile. It moves a segment to the second list, so that one is read later.
+        for segment in (*self._segments, *self._obsolete):
+            name = wal_format.segment_name(segment.sequence, self._suffix)
+            if segment.name != name:
+                self._disk.rename(segment.name, name)
+                segment.name = name
+                self._disk.sync_dir()
 
     def compact(self, index: int) -> None:
         """Release the segments whose entries are all below ``index``, but keep at least ``retained_bytes``.
@@ -276,7 +328,7 @@ class Wal:
         """Return the segment to append to. Durably create a new one if there is none or the last one is full."""
         if self._segments and self._segments[-1].size < self._segment_bytes:
             return self._segments[-1]
-        segment = Segment(self._sequence)
+        segment = Segment(self._sequence, self._suffix)
         self._disk.create(segment.name)
         self._disk.sync(segment.name)
         self._disk.sync_dir()
@@ -306,6 +358,8 @@ class Wal:
     def _load(self, name: str, *, last: bool) -> None:
         segment = self._next_segment(name)
         self._segments.append(segment)
+        if name.endswith(wal_format.SUFFIX):
+            self._suffix = wal_format.SUFFIX
         data = memoryview(self._disk.read(name))
         last_frame_offset = 0
         for frame in wal_format.frames(data, self._sequence, self._salt):

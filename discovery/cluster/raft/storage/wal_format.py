@@ -19,7 +19,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from discovery.base.errors import REPLACE_MEMBER, CorruptData
+from discovery.base.errors import CorruptData
 
 MAGIC: Final = b"DWL1"
 _HEADER: Final = struct.Struct(">4sIQI")
@@ -27,7 +27,9 @@ _HEADER_CRC: Final = struct.Struct(">I")
 HEADER_BYTES: Final = _HEADER.size + _HEADER_CRC.size
 FRAME_BYTES_MAX: Final = 1 << 30
 PREFIX: Final = "wal-"
-SUFFIX: Final = ".log"
+SUFFIX: Final = ".wal"
+OLD_SUFFIX: Final = ".log"
+"""The suffix below feature level 17, and the only one that 0.12.0 reads."""
 
 Entry = tuple[bytes, int, int]
 """(command, index, term), in PySyncObj's order."""
@@ -54,8 +56,8 @@ class Segment:
 
     __slots__ = ("first_index", "max_index", "name", "sequence", "size")
 
-    def __init__(self, sequence: int) -> None:
-        self.name = f"{PREFIX}{sequence:016x}{SUFFIX}"
+    def __init__(self, sequence: int, suffix: str) -> None:
+        self.name = segment_name(sequence, suffix)
         self.sequence = sequence
         self.size = 0
         self.max_index = 0
@@ -64,8 +66,9 @@ class Segment:
     @classmethod
     def from_name(cls, name: str) -> Segment:
         """Return the segment with this file name. Raises CorruptData if the name is invalid."""
+        suffix = SUFFIX if name.endswith(SUFFIX) else OLD_SUFFIX
         try:
-            return cls(int(name[len(PREFIX) : -len(SUFFIX)], 16))
+            return cls(int(name[len(PREFIX) : -len(suffix)], 16), suffix)
         except ValueError:
             raise corruption_error(name, 0, "invalid segment file name") from None
 
@@ -169,14 +172,19 @@ def find_later_frame(data: memoryview, offset: int, sequence: int, salt: int) ->
     return None
 
 
+def segment_name(sequence: int, suffix: str) -> str:
+    """Return the file name of the segment that starts with a batch. Names sort by sequence, whatever their suffix."""
+    return f"{PREFIX}{sequence:016x}{suffix}"
+
+
 def is_segment_name(name: str) -> bool:
     """Return whether a file name has the prefix and suffix of a segment."""
-    return name.startswith(PREFIX) and name.endswith(SUFFIX)
+    return name.startswith(PREFIX) and name.endswith((SUFFIX, OLD_SUFFIX))
 
 
 def corruption_error(name: str, offset: int, reason: str) -> CorruptData:
-    """Return the error that stops the node. It names the file, the offset and the remedy."""
+    """Return the error that stops the node. It names the file and the offset."""
     return CorruptData(
         f"{name}: damaged at offset {offset}: {reason}. A crash cannot cause this; acknowledged writes may be missing "
-        f"on this node. {REPLACE_MEMBER}"
+        "on this node"
     )

@@ -229,7 +229,7 @@ def test_announcement_without_level_fields_means_the_base_level():
 
 
 def test_data_directory_rejects_old_versions_only_after_the_level_rises(tmp_path):
-    for level, format in ((BASE, 1), (LEVEL, 2)):
+    for level, format in ((BASE, 1), (LEVEL, 4)):
         directory = DataDirectory(tmp_path)
         directory.store(identity(level))
         assert msgspec.json.decode((tmp_path / "identity.json").read_bytes())["format"] == format

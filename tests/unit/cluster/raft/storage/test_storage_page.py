@@ -56,7 +56,7 @@ def test_snapshot_example_matches_the_writer():
 
 
 def test_names_sizes_and_times_match_the_code():
-    assert Segment(1).name == f"{PREFIX}{1:016x}{SUFFIX}"
+    assert Segment(1, SUFFIX).name == f"{PREFIX}{1:016x}{SUFFIX}"
     assert f"`raft/{PREFIX}SEQUENCE{SUFFIX}`" in PAGE
     assert snapshots.file_name(1, 2) == f"snapshot-{1:016x}-{2:016x}"
     assert f"at most {snapshots.CHUNK_BYTES_MAX:,})" in PAGE
