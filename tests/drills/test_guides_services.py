@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster.requirements import require_client
+from harness.cluster.requirements import require_client, require_tool
 from harness.cluster.walkthrough import EDGE, Operator, operating
 from harness.dev.tree import ROOT
 from harness.guides import Page
@@ -61,6 +61,40 @@ def test_service_of_an_invalid_file_stays_across_a_restart(operator: Operator) -
 
     operator.run(f"rm {SERVICES}/web.toml")
     wait_until_deregistered(operator)
+
+
+def test_http_guide(operator: Operator) -> None:
+    page, address = Page("guides/http.md"), operator.host.address
+    require_tool("jq", "jq")
+    serve_http(operator)
+    operator.follow(page, "Connect", "Register, renew and deregister")
+    wait_until_deregistered(operator)
+
+    # Nothing listens at the first server.
+    operator.run('export SERVERS="http://127.0.0.1:9 $SERVERS" ID=web-1 TTL=3 DRAIN=3')
+    operator.follow(page, "Keep a service registered")
+    operator.resolves(WEB, address)
+
+    # The process that returns after an expiry is still drained.
+    operator.run("discovery drain web web-1; rm site/healthz")
+    wait_until_deregistered(operator)
+    operator.run("touch site/healthz")
+    operator.expect("discovery instances web", "…draining…")
+
+    # A new process is not, even if the old one was killed.
+    operator.run("kill -KILL $!")
+    operator.follow(page, "Keep a service registered")
+    operator.resolves(WEB, address)
+
+    # The script leaves the ID to another process on its own host, and takes it back when that has expired.
+    operator.run("discovery register web --id web-1 --address 10.0.0.99 --ttl 5")
+    operator.resolves(WEB, "10.0.0.99")
+    operator.resolves(WEB, address)
+    assert "/heartbeat: 409" in operator.logs()
+
+    operator.follow(page, "Stop or replace the service")
+    wait_until_deregistered(operator)
+    assert "draining" in operator.run("discovery events web --since 10m | tail -n 2")
 
 
 def test_commands_guide(operator: Operator) -> None:
