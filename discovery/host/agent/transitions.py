@@ -17,6 +17,7 @@ unknown     its client registers it while the record is full        unknown
 unknown     its client registers it during a cut                    declared    restore
 agreed      its client deregisters it                               removed
 agreed      another host deregisters it                             undoable
+agreed      its client drains it, and deregisters it at a node      removed
 agreed      another host registers it                               unknown
 agreed      its lease expires                                       removed
 agreed      the registry drops it, but its checks pass here         doubted     restore
@@ -56,6 +57,7 @@ from msgspec.structs import replace
 
 from discovery.base.command import Deregister
 from discovery.base.reserved_keys.catalog_records import EXPIRED, UNPROVEN, CheckRecord
+from discovery.base.traffic import holds
 from discovery.base.traffic.health import CheckStatus
 from discovery.cluster.store.tables.departures import INVOLUNTARY
 from discovery.host.agent import entries, results, versions
@@ -273,8 +275,26 @@ def _removed(row: Row, *, is_undoable: bool) -> Row:
     """Keep only what identifies the copy. An entry from a service file needs not even that: the file decides."""
     if row.copy is not None and row.copy.is_from_file:
         return _forgotten(row)
-    undo = row.copy if is_undoable and not row.is_stopped else None
+    undo = _undo_of(row.copy) if is_undoable and not row.is_stopped else None
     return replace(_without_evidence(_without_declared(row)), copy=None, undo=undo, results={})
+
+
+def _undo_of(copy: Entry | None) -> Entry | None:
+    """Return what a restore may bring back of an entry that another host has deregistered.
+
+    Its drains have ended with it. If they came back, they would keep its successor out of service.
+    """
+    if copy is None or copy.instance is None:
+        return copy
+    spec = copy.instance.spec
+    own = holds.own(spec)
+    if own.status == "draining" and own.status_is_reported:  # its client was shutting down, so that was no mistake
+        return None
+    if spec.declared is None:
+        return copy
+    intent = holds.Intent(spec.declared.holds, spec.weight).without(*holds.DRAINS)
+    undrained = holds.served(spec, intent, is_inactive=spec.is_inactive)
+    return replace(copy, instance=replace(copy.instance, spec=undrained))
 
 
 def _copied(row: Row, stored: Entry, situation: Situation) -> Row:

@@ -9,7 +9,18 @@ import pytest
 from msgspec.structs import replace
 
 from discovery.base import feature_levels
-from discovery.base.command import Deregister, Evict, Failure, Meta, SetHold, Stage, StartHistory, Switch, encode
+from discovery.base.command import (
+    Deregister,
+    Evict,
+    Failure,
+    Meta,
+    SetHold,
+    SetStatus,
+    Stage,
+    StartHistory,
+    Switch,
+    encode,
+)
 from discovery.base.reserved_keys.agents import AgentInfo, Caller
 from discovery.base.reserved_keys.catalog_records import NodeRecord
 from discovery.base.traffic.reach import CONTAINER_ID
@@ -202,6 +213,11 @@ def reboot(scene):
     scene.start(scene.record.contents(), absent_s=math.inf)
 
 
+def shut_down_at_a_node(scene):
+    scene.apply(SetStatus(*WEB, "draining", holder=scene.store.instance(*WEB).lease))
+    deregister(scene)
+
+
 def restore_empty(scene):
     scene.restore(scene.empty_backup)
 
@@ -253,6 +269,7 @@ EVENTS = CONSUL_EVENTS | {
     "its client deregisters it": [deregister_locally],
     "its client renews the lease": [renew],
     "another host deregisters it": [deregister],
+    "its client drains it, and deregisters it at a node": [shut_down_at_a_node],
     "another host registers it": [lambda scene: register(scene, "h2")],
     "contact is lost": [cut],
     "contact returns, and the store agrees": [Scene.connect, wait],
@@ -313,6 +330,18 @@ def test_restore_into_a_running_cluster_loses_no_hold():
     restore_empty(scene)
 
     assert scene.row.lost_hold is None
+
+
+def test_undone_deregistration_brings_back_no_drain_that_it_has_ended():
+    scene = Scene(is_consul=False)
+    register(scene)
+    for kind in ("drain", "host_drain", "maintenance"):
+        scene.apply(SetHold(*WEB, kind, "start"))
+    deregister(scene)
+
+    scene.restore(scene.full_backup)
+
+    assert scene.row.copy.instance.spec.declared.holds == ("maintenance",)
 
 
 def test_lost_hold_outlasts_its_entry_and_a_restart_until_it_is_put_back():
