@@ -27,7 +27,7 @@ LONG_fleet := $(call files,drills,fleet)
 LONG_faults := $(call files,drills,bootstrap clocks* disk* expiry_bound failover host_faults linearizable mass_expiry membership) \
 	$(call files,drills,network_faults power_loss read_storm recover* restore* stall transfer_ttls visibility watch*) \
 	$(call files,integration,cluster disk_bound quotas raft*)
-LONG_hosts := $(call files,drills,agents checks closed_ports dead_hosts edge_* host_record live_hosts open_files partitioned_hosts) \
+LONG_hosts := $(call files,drills,agents checks closed_ports dead_hosts edge_* holders host_record live_hosts open_files partitioned_hosts) \
 	$(call files,drills,service_files slow_links survived_cuts) \
 	$(call files,integration,checked_first edge edge_access edge_guards health_model holds)
 LONG_maintenance := $(call files,drills,addresses audit_hosts client_files distrust empty_nodes external_url host_changes host_identity) \
