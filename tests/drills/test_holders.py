@@ -126,6 +126,25 @@ def test_first_process_gets_the_id_back_when_the_later_one_dies(providers: Provi
 
 
 @pytest.mark.long
+def test_two_hosts_with_one_host_name_are_reported(operator: Operator) -> None:
+    name = "twin.default.svc.cluster.local"
+    listen = 'import signal, socket; server = socket.create_server(("", 8100)); signal.pause()'
+    run = "discovery run twin --token-file app.token --ttl 3 --drain 0 --port 8100 -- python3 listen.py"
+    for host in ("a", "b"):
+        operator.write("listen.py", listen, host)
+        operator.run(f"unshare --uts sh -c 'hostname twin; exec {run}' &", host)
+        operator.expect(f"dig @127.0.0.1 -p 8600 +short {name}", operator.machines[host].address)
+    loser = operator.machines["a"].address
+
+    operator.expect("discovery explain twin", f"…{loser}…give each its own ID…")
+    operator.expect("discovery status", f"…two live processes for default/twin/…{loser}…")
+
+    operator.run("kill $!; wait $! || true", "b")
+    operator.resolves(name, loser)
+    operator.run("kill $!; wait $! || true", "a")
+
+
+@pytest.mark.long
 def test_old_process_that_stops_behind_a_cut_link_leaves_its_successor_in_dns(providers: Providers) -> None:
     providers.add(CLIENTS, ["edge"])
     old = providers.start("old", "a", 10 * LONG_TTL_S)

@@ -97,8 +97,11 @@ class Providers:
         for service in self.services:
             generation.processes.append(self._start(service, generation, ttl_s))
         for service in self.services:
-            eventually(lambda service=service: identity in self.call(service), WAIT_S, f"{identity} of {service.name}")
+            self._wait_until_called(service, identity)
         return generation
+
+    def _wait_until_called(self, service: Service, identity: str) -> None:
+        eventually(lambda: identity in self.call(service), WAIT_S, f"{identity} of {service.name}")
 
     def _start(self, service: Service, generation: Generation, ttl_s: int | None) -> subprocess.Popen[bytes]:
         host = generation.host
@@ -122,30 +125,30 @@ class Providers:
                 argv, cwd=self._folder, env=variables, stdout=log, stderr=log, start_new_session=True
             )
 
-    def resolve(self, service: Service, at: Machine | None = None) -> list[str]:
+    def resolve(self, service: Service) -> list[str]:
         """Return the addresses of a service in DNS."""
-        server = ((at or self.node).address, DNS_PORT)
+        server = (self.node.address, DNS_PORT)
         return query_dns(server, f"{service.name}.default.svc.cluster.local").addresses
 
-    def call(self, service: Service, at: Machine | None = None) -> list[str]:
+    def call(self, service: Service) -> list[str]:
         """Call each address in DNS, and return who has answered."""
-        return [_identity_at(address, service.port) for address in self.resolve(service, at)]
+        return [_identity_at(address, service.port) for address in self.resolve(service)]
 
-    def strays(self, generation: Generation, at: Machine | None = None) -> dict[str, list[str]]:
+    def strays(self, generation: Generation) -> dict[str, list[str]]:
         """Return the services whose calls do not all reach this generation, with what they reach."""
-        reached = {service.name: self.call(service, at) for service in self.services}
+        reached = {service.name: self.call(service) for service in self.services}
         return {name: found for name, found in reached.items() if found != [generation.identity]}
 
-    def wait_for(self, generation: Generation, at: Machine | None = None) -> None:
+    def wait_for(self, generation: Generation) -> None:
         """Wait until all calls reach this generation."""
-        eventually(lambda: self._require(generation, at), WAIT_S / 2, f"only {generation.identity}")
+        eventually(lambda: self._require(generation), WAIT_S / 2, f"only {generation.identity}")
 
     def stay_with(self, generation: Generation, duration_s: float) -> None:
         """Require that all calls reach this generation, now and for a while."""
         throughout(lambda: self._require(generation), duration_s)
 
-    def _require(self, generation: Generation, at: Machine | None = None) -> bool:
-        if strays := self.strays(generation, at):
+    def _require(self, generation: Generation) -> bool:
+        if strays := self.strays(generation):
             raise OSError(f"calls do not reach only {generation.identity}: {strays}")
         return True
 
