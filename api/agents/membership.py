@@ -85,6 +85,7 @@ def _view(call: Call, agent: NodeRecord, lag: Lag, members: list[NodeRecord]) ->
         status="alive" if is_alive else "failed",
         lag_revisions=lag.revisions,
         last_contact_ms=lag.contact_ms,
+        installed_revision=lag.installed_revision,
         contacted_nodes=sorted(lag.nodes),
         earlier_nodes=[member.name for member in members if member.create <= learned_at],
         ca=agent.ca,
@@ -175,7 +176,8 @@ async def heartbeat(call: Call) -> web.StreamResponse:
     if host_removal.is_parked(call.store, name):  # it has returned while it was being removed
         await host_removal.unpark(call.registry, name, call.actor)
     if "revision" in fields:
-        contacts.report(name, fields["revision"], _with_nat(call, name, fields.get("conditions", ())))
+        raised = _with_nat(call, name, fields.get("conditions", ()))
+        contacts.report(name, fields["revision"], raised, fields.get("installed_revision"))
     headers = ALREADY_VISIBLE | contacts.wall_clock.exchange(name, call.request.headers)
     headers[calls.HEADER] = contacts.calls.of_edge(name).version
     if digest := call.app.ca_digest():
@@ -346,6 +348,7 @@ HEARTBEAT: Final = Body(
     {
         "registration": Field(TEXT, "From the response to the registration", required=True),
         "revision": Field(integer_range(0, codec.INTEGER_MAX), "The revision that the edge has reached"),
+        "installed_revision": Field(integer_range(0, codec.INTEGER_MAX), "Its kernel has the rules up to this one"),
         "conditions": Field(
             list_of(_CONDITION.kind_of(Condition), limits.CONDITIONS_MAX), "What does not work on its host"
         ),

@@ -8,6 +8,7 @@ from typing import Final
 import msgspec
 from aiohttp import web
 
+from discovery.api.agents import lost_holds
 from discovery.api.request.context import ALREADY_VISIBLE, JSON, Call
 from discovery.api.request.pagination import in_slices
 from discovery.api.request.token_access import require_agent
@@ -15,11 +16,13 @@ from discovery.api.schema import codec, requests
 from discovery.api.schema.responses.projects import CopyView, ProjectList, ProjectView, ServiceHosts
 from discovery.api.schema.types import FLAG, NAME_SCHEMA, TEXT, Body, Field, Kind, list_of, map_of
 from discovery.base import limits
+from discovery.base.command import SetService
 from discovery.base.errors import Conflict, NotApplied, NotFound, PreconditionFailed
 from discovery.base.model import REPLICATED, STATUSES, Instance, is_name
 from discovery.base.traffic import holds
 from discovery.base.traffic.projects import ContainerService
 from discovery.base.traffic.roles import Project, RoleRequest, Roles
+from discovery.cluster.registry import remembered_hosts
 from discovery.cluster.registry.projects import Copies, Plan, Projects, services_in
 
 ATTEMPTS_MAX: Final = 8
@@ -94,7 +97,7 @@ async def share(call: Call) -> web.StreamResponse:
     def plan(projects: Projects) -> Plan:
         _require_adoption(projects, f"share {name}")
         commands = projects.share(name, chosen, fields.get("default_host", ""))
-        return [] if fields.get("dry_run") else commands
+        return [] if fields.get("dry_run") else _as_choice(call, name, commands)
 
     await _apply(call, plan)
     return call.responses.build(204, None, JSON, ALREADY_VISIBLE)
@@ -107,7 +110,7 @@ async def release(call: Call) -> web.StreamResponse:
 
     def plan(projects: Projects) -> Plan:
         _require_adoption(projects, f"release {name}")
-        return projects.release(name, host)
+        return _as_choice(call, name, projects.release(name, host))
 
     await call.registry.barrier()
     if _projects(call).find(name) is None:
@@ -125,14 +128,43 @@ async def request_roles(call: Call) -> web.StreamResponse:
     def may_register(namespace: str) -> bool:
         return call.access.registers_containers(namespace) or call.access.allows_any_in("register", namespace)
 
-    saved = fields.get("saved", Roles())
-    for namespace in filter(may_register, saved.projects):
-        await _apply(call, partial(Projects.put_back, saved=saved, namespace=namespace))
+    if "saved" in fields:
+        await _put_back(call, host, fields["saved"], may_register)
     await call.registry.barrier()  # the agent takes the response for current
     for request in fields.get("requests", ()):
         if may_register(request.namespace):
             await _apply(call, partial(Projects.grant, host=host, request=request))
     return call.json_response(_projects(call).roles(host), ALREADY_VISIBLE)
+
+
+async def _put_back(call: Call, host: str, saved: Roles, may_register: Callable[[str], bool]) -> None:
+    """Restore the projects and the active hosts that a host remembers from a lost revision."""
+    await call.registry.barrier()
+    if not remembered_hosts.is_lost(call.store, saved.revision):
+        return
+    # As with holds, an agent needs no permission at first to speak for the services of its own host.
+    is_trusted = lost_holds.since_restore(call.store).is_recent
+    own = {(each.spec.namespace, each.spec.service) for each in call.store.host_instances(host) if is_trusted}
+    remembered: dict[str, dict[str, str]] = {namespace: {} for namespace in filter(may_register, saved.projects)}
+    for name, active_host in saved.active_hosts.items():
+        namespace, _, service = name.partition("/")
+        if may_register(namespace) or (namespace, service) in own:
+            remembered.setdefault(namespace, {})[service] = active_host
+
+    def plan(projects: Projects, namespace: str) -> Plan:
+        level, hosts = call.registry.level, remembered[namespace]
+        commands = remembered_hosts.put_back(projects.store, level, namespace, hosts, saved.revision)
+        return [*commands, *(projects.put_back(saved, namespace) if may_register(namespace) else ())]
+
+    for namespace in remembered:
+        if plan(_projects(call), namespace):  # most hosts remember what another has put back already
+            await _apply(call, partial(plan, namespace=namespace))
+
+
+def _as_choice(call: Call, namespace: str, plan: Plan) -> Plan:
+    """Return an operator's plan, after the command that keeps a host's memory from undoing it."""
+    services = [command.service.name for command in plan if isinstance(command, SetService)]
+    return [*remembered_hosts.note_choice(call.store, call.registry.level, namespace, services), *plan]
 
 
 def _require_adoption(projects: Projects, action: str) -> None:
@@ -173,6 +205,9 @@ def _saved_roles(field: str, value: object) -> Roles:
         codec.reject(field, f"must be an earlier response: {error}")
     for namespace in roles.projects:
         _name(field, namespace)
+    for name in roles.active_hosts:
+        for part in name.partition("/")[::2]:
+            _name(field, part)
     return roles
 
 

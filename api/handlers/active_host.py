@@ -2,13 +2,16 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Mapping
-from typing import Final
+from typing import Final, NamedTuple
 
 from discovery.api.request.context import Call
+from discovery.api.schema import codec
+from discovery.base import feature_levels
 from discovery.base.errors import Conflict
-from discovery.base.model import REPLICATED, Service
+from discovery.base.model import REPLICATED, Handover, Service
 from discovery.base.reserved_keys.agents import HEARTBEAT_S
 from discovery.base.text import brief
+from discovery.cluster.catalog import agent_membership
 from discovery.cluster.registry.agent_contacts import Lag, NodeRegistry
 from discovery.cluster.registry.projects import Projects
 
@@ -16,21 +19,45 @@ SILENT_S_MAX: Final = 2.25 * HEARTBEAT_S  # an edge skips one heartbeat when it 
 POLL_S: Final = 0.2  # an edge reports to only one node, and the others have to ask that
 
 
-async def check_change(call: Call, spec: Service, if_revision: int | None) -> None:
-    """Raise Conflict if a service must not get the ``active_host`` of ``spec``."""
+class Move(NamedTuple):
+    """A change of the ``active_host`` that has passed the checks.
+
+    Args:
+        before: the setting that it replaces, or the former host of a handover.
+        revision: that of the settings that were checked.
+        fencing: the hosts that lose the calls, and must report that their kernel has that change.
+    """
+
+    before: str | None
+    revision: int
+    fencing: Collection[str] = ()
+
+
+async def check_change(call: Call, spec: Service, if_revision: int | None) -> Move | None:
+    """Raise Conflict if a service must not get the ``active_host`` of ``spec``. Return ``None`` if it gets no other."""
     if spec.active_host is not None or (spec.namespace, spec.name) in call.store.active_hosts:
         await call.registry.barrier()
-    store = call.store
-    before = store.active_hosts.get((spec.namespace, spec.name))
-    record = store.service(spec.namespace, spec.name)
-    is_outdated = if_revision not in (None, record.mod_revision if record else 0)  # `apply` reports that
-    if is_outdated or spec.active_host == before:
-        return
-    if spec.active_host == REPLICATED:
-        if before is not None:
-            _keep_standby_inactive(call, spec)
-        return
+    stored = call.store.active_hosts.get((spec.namespace, spec.name))
+    record = call.store.service(spec.namespace, spec.name)
+    revision = record.mod_revision if record else 0
+    is_outdated = if_revision not in (None, revision)  # `apply` reports that
+    if is_outdated or spec.active_host == stored:
+        return None
+    if Handover.of(spec.active_host):
+        codec.reject("active_host", f"must be the name of a host, or {REPLICATED}", spec.active_host)
 
+    handover = Handover.of(stored)
+    before = handover.former if handover else stored  # only that host can still be serving
+    if spec.active_host == REPLICATED and before is not None:
+        _keep_standby_inactive(call, spec)
+    if spec.active_host in (REPLICATED, before):
+        return Move(before, revision)
+    return Move(before, revision, await _require_contact(call, spec, _losing_hosts(call, spec, before)))
+
+
+def _losing_hosts(call: Call, spec: Service, before: str | None) -> set[str]:
+    """Return the hosts that must stop serving, unless the request has ``force``. Raises Conflict."""
+    store = call.store
     name = f"{spec.name}.{spec.namespace}"
     projects = Projects(store, call.app.agents)
     reported = projects.copies().get(spec.namespace, {}).get(spec.name, {})
@@ -40,7 +67,7 @@ async def check_change(call: Call, spec: Service, if_revision: int | None) -> No
     if spec.active_host is None:
         if len(hosts) > 1:
             raise Conflict(f"{name} is on several hosts, so it needs an active host: promote one, or declare replicas")
-        return
+        return set()
 
     if spec.active_host in copies and copies[spec.active_host].is_replicated:
         raise Conflict(f"{name} has the label discovery.replicated on {spec.active_host}: deploy it without that first")
@@ -52,15 +79,45 @@ async def check_change(call: Call, spec: Service, if_revision: int | None) -> No
         raise Conflict(f"{spec.active_host} has no instance of {name}, which is on {others}: start one there first")
 
     if call.flag("force"):
-        return
+        return set()
     if before in registered and spec.active_host not in registered:
         raise Conflict(f"{name} runs on {before}, but not on {spec.active_host}: start it there first, or add --force")
     former = hosts if before in (None, REPLICATED) else {str(before)}
-    if silent := await _unreachable(call, former - {spec.active_host}):
+    return former - {spec.active_host}
+
+
+async def _require_contact(call: Call, spec: Service, hosts: Collection[str]) -> list[str]:
+    """Return those of some hosts that report their rules. Raise Conflict if any may not hear of a change at once.
+
+    A host without an agent has nothing to hear.
+    """
+    agents = call.app.agents
+    with_agent = sorted(filter(agents.hosts.named, hosts))
+    silent = [host for host in with_agent if host in call.store.suspect_hosts or not agents.is_alive(host)]
+    reporting = []
+    if with_agent and not silent and isinstance(call.registry, NodeRegistry):
+        read_lags = call.registry.agents.lags
+        if call.registry.level >= feature_levels.HANDOVERS:
+            lags = await read_lags()
+            reporting = [host for host in with_agent if _must_report(call, host, lags.get(host, Lag()))]
+        silent = await silent_hosts([host for host in with_agent if host not in reporting], read_lags)
+    if silent:
         raise Conflict(
-            f"{brief(silent)} cannot be reached, so the neighbors of {name} there can call it until that host hears "
-            "of the change. Make sure that it is down, and repeat this with --force"
+            f"{brief(silent)} cannot be reached, so the neighbors of {spec.name}.{spec.namespace} there can call it "
+            "until that host hears of the change. Make sure that it is down, and repeat this with --force"
         )
+    return reporting
+
+
+def _must_report(call: Call, host: str, lag: Lag) -> bool:
+    """Return whether to wait for a host's report. One that says that it has no rules is refused without a pause."""
+    if _has_no_rules(lag):
+        return False
+    if lag.installed_revision is not None:
+        return True
+    agent = agent_membership.find(call.store, host)  # a daemon that has just started reports nothing yet
+    has_overlay = agent is not None and agent.network is not None and agent.network.has_overlay
+    return agent is not None and has_overlay and feature_levels.is_above_floor(agent.version)
 
 
 def _keep_standby_inactive(call: Call, spec: Service) -> None:
@@ -73,16 +130,6 @@ def _keep_standby_inactive(call: Call, spec: Service) -> None:
             f"{spec.name}.{spec.namespace} has a standby, and as replicas all its copies could get calls, which "
             "splits a database's writes. To fail over, use `discovery service promote`; otherwise add --force"
         )
-
-
-async def _unreachable(call: Call, hosts: Collection[str]) -> list[str]:
-    """Return the agents that may not hear of a change at once. A host without an agent has nothing to hear."""
-    agents = call.app.agents
-    with_agent = sorted(filter(agents.hosts.named, hosts))
-    lost = [host for host in with_agent if host in call.store.suspect_hosts or not agents.is_alive(host)]
-    if lost or not isinstance(call.registry, NodeRegistry):
-        return lost
-    return await silent_hosts(with_agent, call.registry.agents.lags)
 
 
 async def silent_hosts(hosts: list[str], read_lags: Callable[[], Awaitable[Mapping[str, Lag]]]) -> list[str]:
@@ -106,5 +153,8 @@ def _has_followed(lag: Lag, within_s: float) -> bool:
     """Return whether a host has been in contact within this time, and could then change its rules."""
     if lag.revisions is None or lag.contact_ms is None:
         return False
-    has_no_rules = any(each.name == "overlay" and each.kind == "problem" for each in lag.conditions)
-    return lag.contact_ms <= 1000 * within_s and not has_no_rules
+    return lag.contact_ms <= 1000 * within_s and not _has_no_rules(lag)
+
+
+def _has_no_rules(lag: Lag) -> bool:
+    return any(each.name == "overlay" and each.kind == "problem" for each in lag.conditions)

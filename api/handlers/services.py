@@ -8,7 +8,7 @@ from aiohttp import hdrs, web
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from discovery.api.handlers import active_host, topics
+from discovery.api.handlers import active_host, promotion, topics
 from discovery.api.request.context import Call
 from discovery.api.request.pagination import filter_names, in_slices, names_after, page_of, take_page
 from discovery.api.schema import codec, requests, views
@@ -81,8 +81,8 @@ def _view(call: Call, namespace: str, name: str, record: ServiceRecord | None) -
 async def put(call: Call) -> web.StreamResponse:
     """Replace the settings of a service. An absent allow_from, max_addresses, service_address or active_host is kept.
 
-    Omitting any other stored setting needs if_revision. Taking the calls from an unreachable host needs force,
-    as does replicating a service that has a standby.
+    Omitting any other stored setting needs if_revision. A host that loses the calls must confirm that, or else
+    the active_host goes back, with 409. force skips that, and allows replicating a service that has a standby.
     """
     namespace, name = call.service_in_path()
     command = requests.service(namespace, name, call.body)
@@ -94,16 +94,19 @@ async def put(call: Call) -> web.StreamResponse:
     _check_loop(call.store, spec, call.app.zone)
     _check_callers(call.store, spec, if_revision)
     retained = await _check_aliases(call, spec, if_revision)
+    move = None
     if spec.active_host is not None or command.clears_active_host:
-        await active_host.check_change(call, spec, if_revision)
+        move = await active_host.check_change(call, spec, if_revision)
     if is_blind:
         _check_omissions(call.store.service(namespace, name), call.body)
     try:
-        result = await call.write(replace(command, if_revision=if_revision, retained=retained))
+        result = await promotion.write(call, replace(command, if_revision=if_revision, retained=retained), move)
     except Conflict as conflict:
         raise _with_alias_owner(call, spec, conflict) from None
-    view = _view(call, namespace, name, result.service)
     notes = () if spec.dns_ttl is None else views.ttl_notes(spec.dns_ttl, call.app.resolver.ttl_max)
+    if move is not None:
+        notes += await promotion.start_notes(call, result.service)
+    view = _view(call, namespace, name, result.service)
     if spec.allow_from and (bare := mesh.without_sidecar(call.store.instances(namespace, name))):
         notes += (f"allow_from does not protect the instances without a sidecar: {brief(bare)}",)
     if notes:

@@ -120,6 +120,8 @@ HOLDERS: Final = 17
 """An instance records the process that registered it. One that it has replaced can no longer change it."""
 WAL_SUFFIX: Final = 17
 """The segments of the Raft log end in ``.wal``, because cleanup jobs delete ``*.log``."""
+HANDOVERS: Final = 17
+"""A service has no active host between the two steps of a promotion. The state dates the choices after a rebuild."""
 FLOOR: Final = 16
 """The level of the previous release. A peer below it is refused, and a leader raises the cluster to it at once."""
 LEVEL: Final = 17
@@ -143,6 +145,11 @@ def is_below_floor(version: str) -> bool:
     """Return whether a version, such as ``0.12.0``, is older than :data:`FLOOR_RELEASE`."""
     numbers = _release_numbers(version)
     return bool(numbers) and numbers < _release_numbers(FLOOR_RELEASE)
+
+
+def is_above_floor(version: str) -> bool:
+    """Return whether a version is of a later release than :data:`FLOOR_RELEASE`."""
+    return _release_numbers(version) > _release_numbers(FLOOR_RELEASE)
 
 
 def _release_numbers(version: str) -> list[int]:

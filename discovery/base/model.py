@@ -385,6 +385,22 @@ class Policy(msgspec.Struct, frozen=True, gc=False, array_like=True):
     max_addresses: int = 0
 
 
+class Handover(msgspec.Struct, frozen=True):
+    """A promotion between its two steps. As an ``active_host`` it names no host, so every copy is inactive."""
+
+    former: str
+    successor: str
+
+    @classmethod
+    def of(cls, active_host: str | None) -> Handover | None:
+        """Return the handover that an ``active_host`` stands for, if any."""
+        former, separator, successor = (active_host or "").partition(">")
+        return cls(former, successor) if separator else None
+
+    def __str__(self) -> str:
+        return f"{self.former}>{self.successor}"
+
+
 class Service(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """The settings of a service. They are optional: instances can register without them.
 
@@ -401,6 +417,7 @@ class Service(msgspec.Struct, frozen=True, gc=False, array_like=True):
         allow_from: who may call it in the mesh, as ``NAMESPACE/SERVICE`` or ``NAMESPACE/*``.
         service_address: whether it gets a service address; ``None`` for the cluster's setting.
         active_host: the only host whose instances get calls, :data:`REPLICATED`, or ``None`` if nobody has decided.
+            During a promotion, it is the text of a :class:`Handover`.
     """
 
     namespace: str

@@ -24,6 +24,8 @@ class AgentView(msgspec.Struct):
         suspect: its host does not respond, so its instances get no traffic while others can take it.
         awaited: it is an edge that counts as alive only because of a backup, and no running node has heard from it.
         ephemeral: it is an edge that leaves when it stops, and is removed soon after it has failed.
+        installed_revision: its kernel has the active hosts, projects and openings up to this revision; null if unknown,
+            as without the container network.
         network: that of its host; null if it reports none. Fields that are empty or false are omitted.
     """
 
@@ -47,6 +49,7 @@ class AgentView(msgspec.Struct):
     suspect: bool
     awaited: bool
     ephemeral: bool = False
+    installed_revision: int | None = None
 
 
 class Agents(msgspec.Struct):

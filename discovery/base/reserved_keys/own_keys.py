@@ -196,6 +196,9 @@ TABLE: Final = (
         "service",
     ),
     Entry(project_keys.PREFIX, "a Compose project", _record(Project), "project", level=feature_levels.ACTIVE_HOSTS),
+    Entry(
+        project_keys.CHOICES, "the dates of promotions", _record(project_keys.Choices), level=feature_levels.HANDOVERS
+    ),
     # The catalog of agents and Consul clients
     Entry(core_keys.NODES, "a node", _record(catalog_records.NodeRecord, _is_key_of_node), has_agent_records=True),
     Entry(catalog_names.SERVICES, "a Consul service", _record(catalog_records.ServiceRecord, _is_key_of_service)),

@@ -3,11 +3,23 @@
 from collections.abc import Callable
 from typing import Final
 
+import msgspec
+
 from discovery.base.model import KeyRecord
 from discovery.base.reserved_keys import core_keys
 from discovery.base.traffic.roles import Project
 
 PREFIX: Final = "consul/project/"  # NAMESPACE, which includes the environment
+CHOICES: Final = "consul/chosen/"  # NAMESPACE
+
+
+class Choices(msgspec.Struct, frozen=True):
+    """By service, the revision at which its ``active_host`` was last known to be chosen. It is a stored format.
+
+    Only a restored history has these records. The revisions of the history that it has lost are below its own.
+    """
+
+    revisions: dict[str, int] = {}
 
 
 def read(value: bytes) -> Project | None:

@@ -1,7 +1,7 @@
 """Decide which role a host has in a Compose project, and in each of its services. No I/O.
 
 A project belongs to the first host that runs it, until an operator shares it. In a shared project, the first host that
-runs a service becomes its ``active_host``. Only an operator changes either.
+runs a service, other than as a standby, becomes its ``active_host``. Only an operator changes either.
 """
 
 from typing import Literal
@@ -45,7 +45,7 @@ class RoleRequest(msgspec.Struct, frozen=True, order=True, omit_defaults=True):
     """A host's request for the project and the service of a container that it runs.
 
     Args:
-        service: empty for a one-off container, which is no copy of its service.
+        service: empty for a one-off container or a standby, which must not get its service.
         is_replicated: the container is declared as a replica.
         is_stack: it belongs to a Swarm stack, which spans hosts by its nature.
     """

@@ -7,8 +7,8 @@ from typing import Final
 from discovery.base import limits, service_settings
 from discovery.base.access import mesh
 from discovery.base.errors import FieldError
-from discovery.base.feature_levels import LEVEL, NAMES
-from discovery.base.model import REPLICATED, Policy, Service, is_label, is_name
+from discovery.base.feature_levels import HANDOVERS, LEVEL, NAMES
+from discovery.base.model import REPLICATED, Handover, Policy, Service, is_label, is_name
 from discovery.base.naming import sites
 from discovery.base.traffic.selection import TIERS
 from discovery.base.validation.address_rules import HOST_NAME_CHARS_MAX, address_list
@@ -55,7 +55,7 @@ def service(spec: Service, level: int = LEVEL) -> list[FieldError]:
     if spec.policy is not None:
         errors += _check_no_policy(spec.policy) if spec.type == "external" else policy(spec.policy)
     errors += aliases(spec.aliases)
-    return errors + _check_callers(spec) + _check_service_address(spec) + _check_active_host(spec)
+    return errors + _check_callers(spec) + _check_service_address(spec) + _check_active_host(spec, level)
 
 
 def host_name(text: str, field: str, level: int = LEVEL) -> list[FieldError]:
@@ -99,10 +99,12 @@ def _check_service_address(spec: Service) -> list[FieldError]:
     return []
 
 
-def _check_active_host(spec: Service) -> list[FieldError]:
+def _check_active_host(spec: Service, level: int) -> list[FieldError]:
     if spec.active_host is not None and spec.namespace == "system":
         return [field_error("active_host", "must not be set in the namespace system")]
-    if spec.active_host not in (None, REPLICATED) and not is_name(spec.sole_host):
+    handover = Handover.of(spec.active_host) if level >= HANDOVERS else None
+    hosts = [handover.former, handover.successor] if handover else [spec.sole_host]
+    if spec.active_host not in (None, REPLICATED) and not all(map(is_name, hosts)):
         return [field_error("active_host", f"must be the name of a host, or {REPLICATED}", spec.active_host)]
     return []
 

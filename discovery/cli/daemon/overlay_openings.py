@@ -20,6 +20,7 @@ lazy from discovery.base.reserved_keys import openings
 lazy from discovery.base.reserved_keys.overlay_blocks import OverlayHosts
 lazy from discovery.base.traffic import projects
 lazy from discovery.base.traffic.projects import EVERY
+lazy from discovery.cli.common import installation
 lazy from discovery.cli.explain.obstacles import Fleet
 lazy from discovery.cli.explain.target import similar
 lazy from discovery.containers.model import compose
@@ -89,7 +90,8 @@ def open_target(target: str, caller: str, as_json: bool, client: http.Client) ->
 def close_target(target: str, caller: str, as_json: bool, client: http.Client) -> None:
     """Remove an opening that `discovery overlay open` has made.
 
-    Other openings and the label discovery.open_to still apply.
+    Other openings and the label discovery.open_to still apply. The command waits up to 7 s for the hosts, and names
+    those that have not installed the change.
     """
     response = client.write("DELETE", http.path("overlay", "openings", target, caller))
     if response.status != HTTPStatus.NOT_FOUND:
@@ -102,7 +104,9 @@ def close_target(target: str, caller: str, as_json: bool, client: http.Client) -
             output.warn(f"a wider opening still applies; to remove it, run `{command}`")
     if not response.ok:
         output.require_success(response, "`discovery overlay list` shows the openings")
-    output.show({"target": target, "caller": caller}, f"removed the opening of {target} to {caller}", as_json)
+    pending = installation.pending_hosts(client, "its containers stay open until it has")
+    document = {"target": target, "caller": caller, "pending_hosts": pending}
+    output.show(document, f"removed the opening of {target} to {caller}", as_json)
     callers.note_selected(client, lambda rows: _needing(client, rows, (target, caller), remaining))
 
 

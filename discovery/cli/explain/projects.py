@@ -10,7 +10,7 @@ from typing import Final, Literal, NamedTuple
 
 from discovery.api.schema.responses.instances import InstanceView
 from discovery.api.schema.responses.resolve import Resolved, ResolvedRecord
-from discovery.base.model import REPLICATED
+from discovery.base.model import REPLICATED, Handover
 from discovery.base.naming.environments import namespace_in
 from discovery.base.text import brief
 from discovery.base.traffic import container_meta, projects, reach
@@ -72,7 +72,10 @@ def diagnose(facts: Facts) -> Iterator[Finding]:
         message = f"In the environment {facts.environment}, this name means {target.path}."
         yield Finding("note", "environment_name", message, "The other commands and the API need that namespace.")
     active_host = facts.active_host
-    if active_host not in (None, REPLICATED) and not instances.has_active(facts):
+    if handover := Handover.of(active_host):
+        message = f"No instance gets calls while the service moves from {handover.former} to {handover.successor}."
+        yield Finding("error", "active_host", message, "A leader finishes or undoes that promotion within 8 s.")
+    elif active_host not in (None, REPLICATED) and not instances.has_active(facts):
         message = f"Only the instances on the active host {active_host} get calls, and it has none."
         yield Finding("error", "active_host", message, "Start one there, or move it with discovery service promote.")
     if apart := _apart_hosts(facts, target.namespace):

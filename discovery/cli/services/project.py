@@ -16,6 +16,7 @@ from discovery.cli.common.command import Group
 from discovery.cli.explain import copies
 from discovery.client import http
 from discovery.containers.model import compose
+lazy from discovery.cli.common import installation
 lazy from discovery.cli.explain.target import similar
 lazy from discovery.cli.setup import preflight
 lazy from discovery.cli.setup.errors import SetupError
@@ -136,6 +137,7 @@ def release(name: str, host: str | None, yes: bool, as_json: bool, client: http.
 
     The project goes to the host that has its containers. If none has any, it goes to the next host that runs it.
     On every other host, its containers keep running as on plain Docker, and no longer reach the rest of it.
+    The command waits up to 7 s for those hosts, and names the ones that have not installed the change.
     """
     listing = decoding.read(client, PATH, ProjectList, consistency="strong")
     found = _find(listing, name)
@@ -145,10 +147,12 @@ def release(name: str, host: str | None, yes: bool, as_json: bool, client: http.
         _confirm([*lines, *_services(listing, name)], f"release {name}", yes)
     output.require_success(client.write("DELETE", http.with_query(http.path("projects", name), {"host": host})))
 
+    effect = f"its containers of {name} keep their former roles until it has"
+    pending = installation.pending_hosts(client, effect, found.hosts if found else ())
     found = _find(decoding.read(client, PATH, ProjectList, consistency="strong"), name)
     owner = None if found is None else found.host
     text = f"{name} belongs to {owner or 'the next host that runs it'}"
-    output.show({"released": name, "host": owner}, text, as_json)
+    output.show({"released": name, "host": owner, "pending_hosts": pending}, text, as_json)
 
 
 def _find(listing: ProjectList, name: str) -> ProjectView | None:

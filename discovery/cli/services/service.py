@@ -347,7 +347,7 @@ def split_(
 @_service_options
 @click.option("--host", required=True, help="The host whose instances get the calls from now on")
 @click.option(
-    "--force", is_flag=True, help="Go ahead although the former host cannot be reached, or the copy does not run"
+    "--force", is_flag=True, help="Go ahead although the former host does not confirm, or the copy does not run"
 )
 @options.if_revision
 @options.client
@@ -359,7 +359,9 @@ def promote(
     The copies on other hosts become inactive, and their connections are reset. Nothing else moves the service, not
     even the death of its host. The command does not touch the program: make a standby database a primary first.
 
-    With --force, the neighbors of the former host's copy can call it until that host hears of the change.
+    The new copy gets calls only after the former host has confirmed that its own refuses them. Without that, the
+    promotion is undone after 7 s. With --force, the neighbors of the former host's copy can call it
+    until that host hears of the change.
     """
     target = targets.service(name, namespace)
     host = host.strip().lower()
@@ -373,6 +375,7 @@ def promote(
     )
     former_host = before.active_host if before else None
     output.show(document, f"{target} is active on {host}", as_json)
+    output.print_notes(view.notes)
     if not view.ready:
         output.warn(f"no instance on {host} is ready, so calls fail; see `discovery explain {target}`")
     if former_host != host and (force or view.instances > view.ready):

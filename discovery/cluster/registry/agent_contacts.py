@@ -6,7 +6,7 @@ reports only when a client lists the agents.
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Final, Protocol, runtime_checkable
+from typing import Final, NamedTuple, Protocol, runtime_checkable
 
 import msgspec
 
@@ -37,12 +37,14 @@ class Lag(msgspec.Struct, frozen=True, array_like=True):
     Args:
         nodes: the members that have received a heartbeat of this edge since they started.
         conditions: those of its host at that contact.
+        installed_revision: its kernel had the active hosts, projects and openings up to this revision.
     """
 
     revisions: int | None = None
     contact_ms: int | None = None
     nodes: tuple[str, ...] = ()
     conditions: tuple[Condition, ...] = ()
+    installed_revision: int | None = None
 
 
 class NodeContacts(msgspec.Struct, frozen=True, array_like=True):
@@ -52,6 +54,16 @@ class NodeContacts(msgspec.Struct, frozen=True, array_like=True):
     edges: dict[str, Lag]
     conditions: tuple[Condition, ...] = ()
     duplicates: dict[str, Condition] = {}
+    installed_revision: int | None = None
+
+
+class _Report(NamedTuple):
+    """An edge's last heartbeat, and the monotonic time of its arrival."""
+
+    revisions_behind: int
+    at: float
+    conditions: tuple[Condition, ...]
+    installed_revision: int | None
 
 
 def merge(by_node: Mapping[str, NodeContacts], unreachable: Iterable[tuple[str, int | None]]) -> dict[str, Lag]:
@@ -66,11 +78,10 @@ def merge(by_node: Mapping[str, NodeContacts], unreachable: Iterable[tuple[str, 
         for name, lag in contacts.edges.items():
             other = lags.get(name, lag)
             latest = min(other, lag, key=lambda report: report.contact_ms or 0)
-            lags[name] = Lag(latest.revisions, latest.contact_ms, (*other.nodes, node), latest.conditions)
+            lags[name] = msgspec.structs.replace(latest, nodes=(*other.nodes, node))
     newest = max(contacts.revision for contacts in by_node.values())
-    lags.update(
-        {node: Lag(newest - contacts.revision, 0, (), contacts.conditions) for node, contacts in by_node.items()}
-    )
+    for node, contacts in by_node.items():
+        lags[node] = Lag(newest - contacts.revision, 0, (), contacts.conditions, contacts.installed_revision)
     lags.update({node: Lag(None, contact_ms) for node, contact_ms in unreachable})
     duplicates = {name: each for contacts in by_node.values() for name, each in contacts.duplicates.items()}
     for name, duplicate in duplicates.items():
@@ -94,6 +105,7 @@ class AgentContacts:
         wall_clock: compares this node's clock with those of its peers and edges.
         calls: the counts of calls of this node's host and its edges.
         refusals: the registrations that this node and its edges have refused.
+        own_installed_revision: returns that of this node's host; see :class:`Lag`.
     """
 
     def __init__(
@@ -117,17 +129,21 @@ class AgentContacts:
         self.wall_clock = NodeClock(raft, clock)
         self.calls = CallBoard(raft, self.has_reported)
         self.refusals = RefusalBoard(raft, revision, clock)
-        # edge -> revisions behind, time and conditions, oldest first
-        self._reports: dict[str, tuple[int, float, tuple[Condition, ...]]] = {}
+        self.own_installed_revision: Callable[[], int | None] = lambda: None
+        self._reports: dict[str, _Report] = {}  # by edge, oldest first
         self._prune_above = 0
         self._waiting: list[tuple[int, asyncio.Future[bool]]] = []  # bounded by the number of HTTP connections
         self._next_batch_at = float("-inf")
         raft.on_request(KIND, lambda peer, payload: msgspec.msgpack.encode(self._own_contacts()))
 
-    def report(self, name: str, revision: int, conditions: tuple[Condition, ...] = ()) -> None:
+    def report(
+        self, name: str, revision: int, conditions: tuple[Condition, ...] = (), installed_revision: int | None = None
+    ) -> None:
         """Record the revision that an edge has reached. Drop the removed edges whenever the table has doubled."""
         self._reports.pop(name, None)
-        self._reports[name] = (max(0, self._revision() - revision), self._clock(), conditions)
+        self._reports[name] = _Report(
+            max(0, self._revision() - revision), self._clock(), conditions, installed_revision
+        )
         if len(self._reports) > self._prune_above:
             self._reports = {edge: report for edge, report in self._reports.items() if self._exists(edge)}
             self._prune_above = 2 * len(self._reports)
@@ -138,13 +154,12 @@ class AgentContacts:
         """Return whether an edge has recently sent a heartbeat to this node."""
         if name not in self._reports:
             return False
-        _, at, _ = self._reports[name]
-        return self._clock() - at < within_s
+        return self._clock() - self._reports[name].at < within_s
 
     def samples(self) -> Iterator[Sample]:
         """Yield the conditions of the edges that use this node. Most edges listen only on loopback."""
         since = self._clock() - TTL_MS / 1000
-        for name, (_, at, conditions) in self._reports.items():
+        for name, (_, at, conditions, _) in self._reports.items():
             if conditions and at > since:
                 yield from condition_samples(name, conditions)
         for name, duplicate in self.claims.conditions().items():
@@ -185,10 +200,11 @@ class AgentContacts:
     def _own_contacts(self) -> NodeContacts:
         now = self._clock()
         edges = {
-            name: Lag(behind, round((now - at) * 1000), (), conditions)
-            for name, (behind, at, conditions) in self._reports.items()
+            name: Lag(behind, round((now - at) * 1000), (), conditions, installed_revision)
+            for name, (behind, at, conditions, installed_revision) in self._reports.items()
         }
-        return NodeContacts(self._revision(), edges, self._own_conditions(), self.claims.conditions())
+        duplicates = self.claims.conditions()
+        return NodeContacts(self._revision(), edges, self._own_conditions(), duplicates, self.own_installed_revision())
 
     async def _request_contacts(self, node: str) -> tuple[str, NodeContacts | None]:
         try:

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from discovery.base.command import Delete, Put, SetService
 from discovery.base.errors import Conflict
-from discovery.base.model import REPLICATED, Service, is_name
+from discovery.base.model import REPLICATED, is_name
 from discovery.base.naming.environments import namespace_in
 from discovery.base.reserved_keys import project_keys, service_addresses
 from discovery.base.reserved_keys.agents import stored_flags
@@ -21,6 +21,7 @@ from discovery.base.traffic.hosts import NetworkedHost
 from discovery.base.traffic.projects import ContainerService
 from discovery.base.traffic.reach import CONTAINER_ID
 from discovery.base.traffic.roles import Project, RoleRequest, Roles
+from discovery.cluster.registry import remembered_hosts
 from discovery.cluster.registry.agent_directory import AgentDirectory
 from discovery.cluster.store import Store
 
@@ -105,12 +106,7 @@ class Projects(NamedTuple):
         return [Put(key, msgspec.json.encode(project), if_revision=revision)]
 
     def _activate(self, namespace: str, service: str, host: str | None) -> Plan:
-        record = self.store.service(namespace, service)
-        settings = Service(namespace, service) if record is None else record.spec
-        if settings.active_host == host:
-            return []
-        revision = 0 if record is None else record.mod_revision
-        return [SetService(replace(settings, active_host=host), revision, clears_active_host=host is None)]
+        return [*remembered_hosts.activate(self.store, namespace, service, host)]
 
     def grant(self, host: str, request: RoleRequest) -> Plan:
         """Plan to give a host the project and the service, as far as no other host has them."""
@@ -153,8 +149,14 @@ class Projects(NamedTuple):
 
         active_hosts = {}
         for name, hosts in choices.items():
-            if len(hosts) == 1 or default_host in hosts:
-                active_hosts[name] = hosts[0] if len(hosts) == 1 else default_host
+            host = hosts[0] if len(hosts) == 1 else default_host
+            if host in hosts and not self._is_new_standby(namespace, name, host):
+                active_hosts[name] = host
+            elif len(hosts) == 1 and name not in chosen:
+                raise Conflict(
+                    f"{name}.{namespace} has only a standby, on {host}: start its primary first or, if that copy takes "
+                    f"writes, add --active {name}={host}"
+                )
         active_hosts.update(chosen)
         if undecided := sorted(choices.keys() - active_hosts.keys()):
             places = brief(f"{name} ({', '.join(choices[name])})" for name in undecided)
@@ -163,6 +165,12 @@ class Projects(NamedTuple):
                 f"--active HOST or --active {undecided[0]}=HOST, or declare replicas with --replicated {undecided[0]}"
             )
         return self._shared(namespace, active_hosts)
+
+    def _is_new_standby(self, namespace: str, service: str, host: str) -> bool:
+        """Return whether a host has a standby that nobody has promoted."""
+        specs = (record.spec for record in self.store.instances(namespace, service).values())
+        priorities = [spec.priority for spec in specs if spec.agent.lower() == host]
+        return min(priorities, default=0) > 0 and self.store.active_hosts.get((namespace, service)) != host
 
     def _choices(
         self, namespace: str, service: str, copies: Mapping[str, ContainerService], project: Project | None
@@ -221,28 +229,18 @@ class Projects(NamedTuple):
         return plan + self.put(namespace, Project(owner) if owner else None)
 
     def put_back(self, saved: Roles, namespace: str) -> Plan:
-        """Plan to restore what a host has seen of a project, if a rebuild or a recovery has lost that.
+        """Plan to restore the record of a project as a host has seen it, if a rebuild or a recovery has lost that.
 
         The host that has seen most wins, but not against a change since then.
         """
         store = self.store
-        if not store.has_lost(saved.revision) or saved.revision >= store.base:
+        if namespace not in saved.projects or not remembered_hosts.is_lost(store, saved.revision):
             return []
-        stored_at = store.index_of_key(project_keys.PREFIX + namespace)
-        seen = (self.find(namespace) or Project()).seen if stored_at > store.base else 0
-        if seen >= saved.revision:
-            return []
-
-        outdated_until = stored_at if seen else store.base
-        plan: Plan = []
-        for name, host in saved.active_hosts.items():
-            service = name.removeprefix(f"{namespace}/")
-            record = store.service(namespace, service)
-            if service != name and (record is None or record.mod_revision <= outdated_until):
-                plan += self._activate(namespace, service, host)
-        if stored_at <= outdated_until:
-            plan += self.put(namespace, replace(saved.projects[namespace], seen=saved.revision))
-        return plan
+        if store.index_of_key(project_keys.PREFIX + namespace) > store.base:
+            seen = (self.find(namespace) or Project()).seen
+            if not 0 < seen < saved.revision:
+                return []
+        return self.put(namespace, replace(saved.projects[namespace], seen=saved.revision))
 
 
 def services_in(copies: Copies) -> Copies:

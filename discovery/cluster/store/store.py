@@ -508,6 +508,10 @@ class Store:
         """A live view of the ``active_host`` of each service that has one, by namespace and name."""
         return self._tables.catalog.active_hosts
 
+    def handovers(self) -> list[tuple[str, str]]:
+        """Return the namespace and name of each service that is between the steps of a promotion."""
+        return sorted(self._tables.catalog.handovers)
+
     def services_with_losses(self) -> Iterator[tuple[ServiceState, Loss | None]]:
         """Yield the services with a loss, crashes or :attr:`impaired` instances, and those that are away with a host.
 

@@ -13,6 +13,7 @@ PROJECT: Final = "com.docker.compose.project"
 STACK: Final = "com.docker.stack.namespace"
 SWARM_SERVICE: Final = "com.docker.swarm.service.name"
 _REPLICATED: Final = "discovery.replicated"
+_PRIORITY: Final = "discovery.priority"
 _SERVICE: Final = "com.docker.compose.service"
 _NUMBER: Final = "com.docker.compose.container-number"
 _ONE_OFF: Final = "com.docker.compose.oneoff"
@@ -44,6 +45,13 @@ def is_replicated(labels: Mapping[str, str]) -> bool:
     """Return whether a container's service may get calls on several hosts. Swarm places that of a stack itself."""
     with contextlib.suppress(inputs.InvalidValue):  # the parser of the labels reports it
         return STACK in labels or inputs.boolean(labels.get(_REPLICATED, "false").strip())
+    return False
+
+
+def is_standby(labels: Mapping[str, str]) -> bool:
+    """Return whether a container is a copy that only a promotion may give its service's calls."""
+    with contextlib.suppress(inputs.InvalidValue):  # the parser of the labels reports it
+        return inputs.integer(labels.get(_PRIORITY, "0").strip()) > 0 and not is_replicated(labels)
     return False
 
 

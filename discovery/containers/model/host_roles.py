@@ -52,9 +52,17 @@ class HostRoles(msgspec.Struct, frozen=True):
         names = compose.registered_as(labels, self.environment)
         if names is None:
             return None
-        service = "" if compose.is_one_off(labels) else names[1]
+        may_get_service = not (compose.is_one_off(labels) or compose.is_standby(labels))
+        service = names[1] if may_get_service else ""
         request = RoleRequest(names[0], service, compose.is_replicated(labels), is_stack=compose.STACK in labels)
         return request if self.cluster.would_change(self.host, request) else None
+
+    def awaited_primary(self, labels: Mapping[str, str]) -> str:
+        """Return ``SERVICE.NAMESPACE`` if a container is the standby of a service that has no active host yet."""
+        names = compose.registered_as(labels, self.environment)
+        if names is None or not self.cluster.awaits_host(*names) or compose.is_one_off(labels):
+            return ""
+        return f"{names[1]}.{names[0]}" if compose.is_standby(labels) else ""
 
     def reported(self, services: Iterable[ContainerService]) -> Iterator[ContainerService]:
         """Yield services as the cluster gets them. Those of a project that is not this host's have no names."""

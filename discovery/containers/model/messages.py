@@ -13,7 +13,7 @@ from discovery.base.reserved_keys.overlay_blocks import OverlayHost, OverlayHost
 from discovery.base.traffic.calls import HostCalls
 from discovery.base.traffic.roles import Roles
 from discovery.containers.model.host_names import HostNames
-from discovery.containers.model.overlay_files import InstalledNetwork, Services
+from discovery.containers.model.overlay_files import InstalledNetwork, Milestone, Services
 from discovery.containers.model.settings import TrackerSettings
 
 DOUBTS_MAX: Final = 128
@@ -81,5 +81,6 @@ RECORDS: Final[tuple[type[msgspec.Struct], ...]] = (
     Status,
     Answering,
     Bye,
+    Milestone,  # after the records that it dates
 )
 """Records that are due together travel in this order."""

@@ -124,6 +124,13 @@ class ClusterAddress(msgspec.Struct, frozen=True):
     unmapped: Unmapped | None = None
 
 
+class Milestone(msgspec.Struct, frozen=True):
+    """A state of the registry. The daemon sends it after the roles, the peers and the services of that state."""
+
+    history: str = ""
+    revision: int = 0
+
+
 class InstalledNetwork(msgspec.Struct, frozen=True):
     """What the container process has installed in the kernel.
 
@@ -133,6 +140,7 @@ class InstalledNetwork(msgspec.Struct, frozen=True):
         services_version, services_revision: those of the installed :class:`Services`.
         silent_peers: the names of the hosts from which the tunnel gets no response.
         group_addresses: the source addresses of its calls through the tunnel.
+        milestone: the last one whose rules are all in the kernel; ``None`` from a process of the previous release.
     """
 
     block: str = ""
@@ -142,3 +150,4 @@ class InstalledNetwork(msgspec.Struct, frozen=True):
     services_revision: int = 0
     silent_peers: tuple[str, ...] = ()
     group_addresses: tuple[GroupAddress, ...] = ()
+    milestone: Milestone | None = None

@@ -133,6 +133,7 @@ class ClusterClient:
 
     Attributes:
         wall_clock: compares this host's clock with the cluster's at each heartbeat.
+        installed_revision: returns the revision up to which this host's kernel has its rules, for a heartbeat.
     """
 
     def __init__(
@@ -148,6 +149,7 @@ class ClusterClient:
         self._revision = revision
         self._conditions = conditions
         self.wall_clock = EdgeClock()
+        self.installed_revision: Callable[[], int | None] = lambda: None
         self._announced_ca = ""
         self._bundle: trust.Bundle | None = None
         self._standing = Standing()
@@ -180,6 +182,8 @@ class ClusterClient:
         fields: dict[str, object] = {"registration": registration, "revision": self._revision()}
         if conditions := self._conditions():
             fields["conditions"] = conditions
+        if (installed_revision := self.installed_revision()) is not None:
+            fields["installed_revision"] = installed_revision
         path, started = f"/api/v1/agents/{name}/heartbeat", time.monotonic()
         announced: Mapping[str, str] = {}
         try:
@@ -220,6 +224,10 @@ class ClusterClient:
     async def post(self, path: str, body: bytes) -> bytes:
         """Post a report that is safe to repeat. Raises RegistryError."""
         return (await self._send("POST", path, body)).body
+
+    async def put(self, path: str, body: bytes) -> None:
+        """Like :meth:`post`, with PUT."""
+        await self._send("PUT", path, body)
 
     async def report_ports(self, name: str, ports: Sequence[PortState]) -> None:
         """Report the ports that fail or work again. Raises RegistryError."""

@@ -36,6 +36,7 @@ from discovery.daemon.edge import agent
 from discovery.daemon.edge.feed_client import FeedClient
 from discovery.daemon.edge.leaving import Leaving
 from discovery.daemon.edge.local_services import EdgeTransport, check_runner
+from discovery.daemon.edge.remembered_hosts import RememberedHosts
 from discovery.daemon.edge.removal import Removal
 from discovery.daemon.edge.replica import Replica
 from discovery.daemon.edge.state_file import StateFile
@@ -154,6 +155,17 @@ class Edge:
         is_ephemeral = self._settings.config.edge.ephemeral and not is_cluster_older
         return msgspec.structs.replace(self._client_files.describe(self._own.agent), ephemeral=is_ephemeral)
 
+    def _follow_promotions(self) -> None:
+        """Tell the cluster what the kernel has installed, and which active hosts a rebuild may have lost."""
+        self._cluster.installed_revision = self._installed_revision
+        self._own.installer.milestones.on_awaited = self._agent_loop.wake
+        self._tasks.spawn("active hosts", RememberedHosts(self._replica, self._cluster.put).run())
+
+    def _installed_revision(self) -> int | None:
+        if self._replica.level < feature_levels.HANDOVERS:  # nodes of the previous release refuse the field
+            return None
+        return self._own.installer.installed_revision()
+
     def _address(self) -> str:
         return self._own.agent.address if self._has_address else ""
 
@@ -176,6 +188,7 @@ class Edge:
     async def run(self) -> None:
         """Serve until SIGTERM."""
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, self._stop.set)
+        self._follow_promotions()
         self._cluster_tasks.spawn("agent", self._agent_loop.run())  # first, because the lease runs during a restart
         if not self._has_address:
             fallback = self._own.agent.address

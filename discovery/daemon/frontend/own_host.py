@@ -45,6 +45,7 @@ class OwnHost:
         agent: this node or edge as an agent.
         on_agent: called with every new :attr:`agent`.
         addresses: notices a lost address. Run it as a task.
+        installer: keeps the container process informed, and knows what it has installed.
         has_current_addresses: clear while DNS waits for the tracker; see :meth:`start`.
     """
 
@@ -69,8 +70,8 @@ class OwnHost:
         self.addresses = AddressWatch(
             Path(settings.config.data_dir), lambda: self.agent, lambda: registry.store, is_copy
         )
-        self._installer = AddressInstaller(settings.config, registry, self.containers.link, self._refresh_network)
-        parts = (self._network, self.containers, self.addresses, self._installer)
+        self.installer = AddressInstaller(settings.config, registry, self.containers.link, self._refresh_network)
+        parts = (self._network, self.containers, self.addresses, self.installer)
         registry.conditions += [self._conditions, *(part.conditions for part in parts)]
 
     def _conditions(self) -> Iterator[conditions.Condition]:
@@ -83,7 +84,7 @@ class OwnHost:
             asyncio.get_running_loop().call_later(TRACKER_WAIT_S, self._release_dns)
         self._refresh_network()
         tasks.spawn("network", self._network.run(self._refresh_network))
-        tasks.spawn("service addresses", self._installer.run())
+        tasks.spawn("service addresses", self.installer.run())
         if self._settings.config.containers.overlay:
             tasks.spawn("name server", self._take_back_queries())
 
@@ -99,15 +100,15 @@ class OwnHost:
         network = msgspec.structs.replace(
             self._network.read(agent.address),
             project_names=self._contested_names()[: limits.HOST_PROJECT_NAMES_MAX],
-            has_service_addresses=self._installer.is_balancing,
-            silent_peers=self._installer.silent_peers,
+            has_service_addresses=self.installer.is_balancing,
+            silent_peers=self.installer.silent_peers,
             container_services=host_names.bounded(self._container_services()),
-            group_addresses=self._installer.group_addresses,
+            group_addresses=self.installer.group_addresses,
         )
         agent = msgspec.structs.replace(agent, network=network)
         self.agent = agent
 
-        own = NetworkedHost(agent.name, agent.address, network, agent.locality, service_addresses=self._installer.state)
+        own = NetworkedHost(agent.name, agent.address, network, agent.locality, service_addresses=self.installer.state)
         AgentDirectory.of(self._registry).set_own(own)
         containers = self._settings.config.containers
         for_workers = msgspec.structs.replace(

@@ -39,6 +39,7 @@ from discovery.cluster.raft.admin import MemberHooks
 from discovery.cluster.raft.core.syncobj_patch import verify_source
 from discovery.cluster.raft.node import Raft, RaftConfig
 from discovery.cluster.raft.storage import data_dir
+from discovery.cluster.registry.handovers import HandoverKeeper
 from discovery.cluster.registry.service import Registry
 from discovery.containers.network.daemon.address_allocator import AddressAllocator
 from discovery.daemon.frontend import mounted
@@ -113,6 +114,7 @@ class Node:
             on_new_network=lambda agent: self._agent.update(agent),
         )
         registry.agents.calls.own = self._own.containers.calls
+        registry.agents.own_installed_revision = self._own.installer.installed_revision
         self._frontend = Frontend(settings, registry, self._tasks, self._own, self._certificates.renewer)
         self._self_registration = _create_self_registration(settings, registry)
         self._rotator = Rotator(self._raft, registry, self._certificates, self._cert_reloaders())
@@ -205,6 +207,7 @@ class Node:
         self._tasks.spawn("locality", Relocator(self._registry).run())
         self._tasks.spawn("setting defaults", SettingDefaults(self._registry).run())
         self._tasks.spawn("projects", ProjectKeeper(self._registry).run())
+        self._tasks.spawn("handovers", HandoverKeeper(self._registry).run())
         for name, loop in self._mounted.loops:
             self._tasks.spawn(name, loop(self._registry).run())
         allocator = AddressAllocator(self._registry)

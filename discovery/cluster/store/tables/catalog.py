@@ -12,7 +12,7 @@ from typing import Any, Final
 import msgspec
 
 from discovery.base.mappings import add_counts
-from discovery.base.model import Change, Instance, InstanceRecord, Mirror, Service, ServiceRecord
+from discovery.base.model import Change, Handover, Instance, InstanceRecord, Mirror, Service, ServiceRecord
 from discovery.base.naming import sites
 from discovery.base.naming.zones import AliasIndex
 from discovery.base.reserved_keys import catalog_names
@@ -118,6 +118,7 @@ class Catalog:
         configured: the namespace and name of the services that have settings, as an ordered set.
         with_callers: those of them that have ``allow_from``.
         active_hosts: the ``active_host`` of those that have one.
+        handovers: those of them that are between the steps of a promotion.
         aliases: the service of each alias. It is derived from the settings, so snapshots do not contain it.
         mirrors: for each namespace that is mirrored, its mirror namespaces by site, in sorted order.
         mirrored_nodes: for each node in the source of a sync, its instances in Consul's namespace by service and ID.
@@ -130,6 +131,7 @@ class Catalog:
         "bytes",
         "changed",
         "configured",
+        "handovers",
         "hosted",
         "impaired",
         "instances",
@@ -155,6 +157,7 @@ class Catalog:
         self.by_term = InstanceIndex()
         self.configured: dict[tuple[str, str], None] = {}
         self.active_hosts: dict[tuple[str, str], str] = {}
+        self.handovers: set[tuple[str, str]] = set()
         self.with_callers: set[tuple[str, str]] = set()
         self.aliases = AliasIndex()
         self.mirrors: dict[str, dict[str, NamespaceState]] = {}
@@ -330,12 +333,15 @@ class Catalog:
             self.with_callers.add(owner)
         if spec.active_host is not None:
             self.active_hosts[owner] = spec.active_host
+        if Handover.of(spec.active_host):
+            self.handovers.add(owner)
         for alias in spec.aliases:
             self.aliases.add(alias, owner)
 
     def _unindex_settings(self, state: ServiceState) -> None:
         self.with_callers.discard((state.namespace, state.name))
         self.active_hosts.pop((state.namespace, state.name), None)
+        self.handovers.discard((state.namespace, state.name))
         for alias in () if state.record is None else state.record.spec.aliases:
             self.aliases.remove(alias, (state.namespace, state.name))
 

@@ -31,6 +31,7 @@ from discovery.containers.model import overlay_files
 from discovery.containers.model.messages import Peers
 from discovery.containers.model.overlay_files import InstalledNetwork, Services, is_recent
 from discovery.containers.network.daemon.address_plan import AddressPlan
+from discovery.containers.network.daemon.milestones import Milestones
 from discovery.host.agent.view import HostView
 
 TICK_S: Final = 2.0
@@ -42,6 +43,7 @@ TROUBLE_S_MAX: Final = 15.0
 SAVE_INTERVAL_S: Final = 10.0
 _PEER_KEYS: Final = (overlay_blocks.KEY, openings.PREFIX, core_keys.NODES, f"{ALIVE}/", project_keys.PREFIX)
 _ROLE_KEYS: Final = (project_keys.PREFIX, core_keys.NODES, core_keys.SETTINGS)
+_RULE_KEYS: Final = (project_keys.PREFIX, openings.PREFIX)
 _FOLLOWED_KEYS: Final = (service_addresses.PREFIX, core_keys.SETTINGS, core_keys.SUSPECTS, *_PEER_KEYS)
 _FALLBACK: Final = "so its callers get the addresses of instances"
 NOT_INSTALLED: Final = Condition(
@@ -66,6 +68,7 @@ class AddressInstaller:
 
     Attributes:
         state: what the DNS workers must know.
+        milestones: how far the kernel has followed the registry.
         is_balancing, silent_peers: for :class:`discovery.base.traffic.hosts.HostNetwork`.
     """
 
@@ -96,6 +99,8 @@ class AddressInstaller:
         self._ticked_s = -math.inf
 
         self.state = AddressState(installed_revision=self._report.services_revision)
+        self.milestones: Final = Milestones(config.id)
+        self.milestones.reach(self._report.milestone if self._range else None)
         self.is_balancing = bool(self._range)
         self.silent_peers: tuple[str, ...] = ()
         self.group_addresses = self._report.group_addresses if self._range else ()
@@ -109,6 +114,10 @@ class AddressInstaller:
         if self._trouble is not None and self._plan.by_address and not self.is_balancing:
             yield self._trouble
 
+    def installed_revision(self) -> int | None:
+        """Return the revision up to which the kernel has this host's rules, or ``None`` if that is not known."""
+        return self.milestones.installed_revision(self._registry.store)
+
     # Change notifications
 
     def applied(self, change_set: ChangeSet) -> None:
@@ -119,6 +128,8 @@ class AddressInstaller:
             self._has_new_peers |= must_wake and change.name.startswith(_PEER_KEYS)
             if change.resource == "service" or (must_wake and change.name.startswith(_ROLE_KEYS)):
                 self._has_new_roles = must_wake = True
+            if change.resource == "service" or (must_wake and change.name.startswith(_RULE_KEYS)):
+                self.milestones.note(change, change_set.revision)
         if self._is_planning and (must_wake or self._plan.by_address):
             self._plan.applied(change_set.changes, time.time())
             must_wake |= bool(self._plan.due)
@@ -127,7 +138,7 @@ class AddressInstaller:
 
     def replaced(self) -> None:
         """Plan all services again."""
-        self._has_new_peers = self._has_new_roles = True
+        self._has_new_peers = self._has_new_roles = self.milestones.is_due = True
         if self._is_planning:
             self._plan.replaced(self._registry.store, time.time())
         self._woken.set()
@@ -146,6 +157,7 @@ class AddressInstaller:
         if has_progressed and self._trouble is NOT_INSTALLED:  # it lags only because the changes keep coming
             self._trouble_since_s = math.inf
         self._report = report
+        self.milestones.reach(report.milestone)
         self._woken.set()
 
     # The loop
@@ -173,6 +185,7 @@ class AddressInstaller:
             self._send_roles()
             self._send_peers()
             await self._update_services()
+            self._send_milestone()
         self._publish()
 
     def _send_roles(self) -> None:
@@ -185,6 +198,12 @@ class AddressInstaller:
             self._has_new_peers = False
             reader = OverlayReader(self._registry.store, self._agents, self._registry.is_member)
             self._link.send(Peers.of(reader.view()))
+
+    def _send_milestone(self) -> None:
+        if self.milestones.is_due and self._is_planning:
+            self._send_roles()  # the store may have changed while the services were planned
+            self._send_peers()
+            self._link.send(self.milestones.begin(self._registry.store))
 
     def _follow_agents(self) -> None:
         version = (self._agents.version, self._agents.hosts.version)

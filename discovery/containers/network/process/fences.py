@@ -48,10 +48,12 @@ class Fences:
 
     Attributes:
         saved: run it as a task.
+        is_current: the last :meth:`update` knew all containers, and the kernel has their fence.
     """
 
     def __init__(self, directory: Path, boot: str) -> None:
         self.saved: Final = SavedCopy(StateFile(directory / FILE, BootFence()), "its fenced networks")
+        self.is_current = False
         self._boot = boot
         self._inputs: object = None
         self._wanted = Fence()
@@ -60,6 +62,7 @@ class Fences:
 
     async def update(self, engines: Sequence[LocalEngine], roles: HostRoles, state: HostState) -> None:
         """Make the kernel agree with the containers and their roles."""
+        self.is_current = False
         listed = {engine.inventory.engine.url: engine.all_containers() for engine in engines if engine.is_complete}
         unlisted = {engine.inventory.engine.url for engine in engines} - listed.keys()
         if not unlisted.isdisjoint(self.saved.value.subnets):
@@ -77,6 +80,7 @@ class Fences:
             self._installed, self._error = None, str(error)
         else:
             self._installed, self._error = self._wanted, ""
+            self.is_current = not unlisted
 
     def _save(self, listed: Mapping[str, Sequence[Inspected]], roles: HostRoles, state: HostState) -> None:
         at_boot = {}

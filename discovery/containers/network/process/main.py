@@ -35,7 +35,7 @@ from discovery.containers.model.container import Container, Inspected
 from discovery.containers.model.desired import Options
 from discovery.containers.model.host_roles import HostRoles
 from discovery.containers.model.messages import Peers
-from discovery.containers.model.overlay_files import ClusterAddress, InstalledNetwork, Services
+from discovery.containers.model.overlay_files import ClusterAddress, InstalledNetwork, Milestone, Services
 from discovery.containers.network.kernel import changes, control
 from discovery.containers.network.kernel.probes import Probes
 from discovery.containers.network.kernel.rules import ALLOWED_MARK
@@ -93,12 +93,14 @@ class Overlay:
         self._describers: list[tuple[EngineWatcher, tracker.Describe]] = []
         self._on_rules: list[Callable[[], None]] = []
         self._services: Services | None = None  # until the daemon has sent them, the installed ones stay
+        self._milestone = Milestone()  # the daemon's last one
         self._cache = installation.Cache()
         self._membership = OverlayMembership(
             daemon.client, directory, settings.agent, settings.overlay, self._on_host_change
         )
         # Without its copy, the next process only waits longer for its first round.
         self._report = SavedCopy(StateFile(directory / overlay_files.REPORT, InstalledNetwork()), "its report")
+        self._installed = self._report.value.milestone or Milestone()
         self._roles = ProjectRoles(daemon.client, self._saved_roles(directory), self._on_roles)
         self._fences = fences.Fences(directory, boot_id())
         self.sink = ClusterAddresses(sink, self._report.value.containers, self._role_of, self._describe)
@@ -132,6 +134,7 @@ class Overlay:
         self._link.on(Peers, lambda peers: self._membership.offer(peers.cluster()))
         self._link.on(Roles, self._roles.offer)
         self._link.on(Services, self._on_services)
+        self._link.on(Milestone, self._on_milestone)
         for follower in changes.followers(settings.overlay, self._on_host_change):
             tasks.spawn("main", follower)
 
@@ -174,6 +177,10 @@ class Overlay:
             self._services = wanted
             self._woken.set()
 
+    def _on_milestone(self, milestone: Milestone) -> None:
+        self._milestone = milestone
+        self._woken.set()
+
     def follow(self, watcher: EngineWatcher, on_rules: Callable[[], None], describe: tracker.Describe) -> None:
         """Give an engine's containers their rules, and call ``on_rules`` when more of them have those."""
         self._engines.append(LocalEngine(watcher, self._on_host_change))
@@ -205,7 +212,7 @@ class Overlay:
             self._failing_since_s = min(self._failing_since_s, time.monotonic())  # an attempt that hangs counts too
             try:
                 async with self._in_round:
-                    report = await self._reconcile()
+                    report = await self._reach_milestone()
             except OSError as error:
                 async with self._in_round:
                     await self._handle_failure(error)
@@ -229,11 +236,20 @@ class Overlay:
     def _containers(self) -> dict[str, Inspected]:
         """Return the running containers, except those whose role is about to be decided."""
         running = [each for engine in self._engines for each in engine.containers()]
-        self._roles.follow(each.container.labels for each in running)
+        self._roles.follow([each.container.labels for each in running])
         return {each.container.id: each for each in running if not self._is_undecided(each.container.labels)}
 
     def _is_undecided(self, labels: Mapping[str, str]) -> bool:
         return self.roles().of(labels) in ("apart", "waiting") and self._roles.is_asking(labels)
+
+    async def _reach_milestone(self) -> InstalledNetwork:
+        """Run a round, and note the milestone if all its rules are in the kernel. A promotion relies on that."""
+        milestone = self._milestone  # one that arrives during the round may be about records that the round has missed
+        has_records = self.roles().cluster.history == milestone.history and self._membership.has_offered_openings
+        report = await self._reconcile()
+        if has_records and self._fences.is_current and not self._kernel.service_error:
+            self._installed = milestone
+        return report
 
     async def _reconcile(self) -> InstalledNetwork:
         needs_repair = await self._poll()
@@ -395,6 +411,7 @@ class Overlay:
 
     def _publish(self, report: InstalledNetwork) -> None:
         before = self._report.value
+        report = replace(report, milestone=self._installed)
         self._report.set(report)
         for id, entry in report.containers.items():
             if entry.address and entry != before.containers.get(id):

@@ -54,6 +54,11 @@ class OverlayMembership:
         self._offered = cluster
         self._woken.set()
 
+    @property
+    def has_offered_openings(self) -> bool:
+        """Whether the saved view has the openings of the daemon's last one."""
+        return self._offered is not None and self._offered.openings == self.saved.value.cluster.openings
+
     async def run(self) -> None:
         """Follow the daemon's views until canceled."""
         while True:

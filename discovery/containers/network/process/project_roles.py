@@ -1,7 +1,7 @@
 """Follow this host's roles in the Compose projects, and ask the cluster for those of its new containers."""
 
 import asyncio
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Final
 
 import msgspec
@@ -37,6 +37,7 @@ class ProjectRoles:
         self._has_new_history = False
         self._wanted: set[RoleRequest] = set()
         self._sent: set[RoleRequest] = set()  # those of them that have had a response, or have failed
+        self._without_primary: list[str] = []
         self._error = ""
         self._woken = asyncio.Event()
 
@@ -52,8 +53,9 @@ class ProjectRoles:
         else:
             self._adopt(cluster)
 
-    def follow(self, running: Iterable[Mapping[str, str]]) -> None:
+    def follow(self, running: Collection[Mapping[str, str]]) -> None:
         """Ask for what the containers with these labels lack."""
+        self._without_primary = sorted(set(filter(None, map(self.saved.value.awaited_primary, running))))
         wanted = set(filter(None, map(self.saved.value.request_for, running)))
         if wanted != self._wanted:
             self._wanted = wanted
@@ -75,6 +77,10 @@ class ProjectRoles:
         elif self._sent:
             remedy = "its token does not cover that project: join it again with one that does (docs/security.md)"
             yield Condition(CONDITION, what, remedy)
+        if self._without_primary:
+            what = f"has a standby of {brief(self._without_primary)}, which gets no calls, and no host has the primary"
+            promote = f"discovery service promote {self._without_primary[0]} --host {self.saved.value.host}"
+            yield Condition(CONDITION, what, f"start the primary or, if this copy takes writes, run `{promote}`")
 
     async def run(self) -> None:
         """Send the requests until canceled."""

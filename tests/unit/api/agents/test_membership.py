@@ -48,7 +48,7 @@ class Contacts:
         self.renewed.append(lease)
         return True
 
-    def report(self, name: str, revision: int, conditions: Any) -> None:
+    def report(self, name: str, revision: int, conditions: Any, installed_revision: int | None) -> None:
         self.revisions[name] = revision
         self.conditions[name] = conditions
 
@@ -135,6 +135,7 @@ async def test_repeated_registration_and_heartbeats_write_nothing(client: Any, r
             "suspect": False,
             "awaited": False,
             "ephemeral": False,
+            "installed_revision": None,
             "address": "10.0.0.4",
             "locality": "",
             "meta": {"rack": "r1"},

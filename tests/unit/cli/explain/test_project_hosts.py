@@ -1,5 +1,6 @@
 """Sharing a project and promoting a service, through the commands and the API, and what `status` says about it."""
 
+import asyncio
 import re
 import shlex
 
@@ -18,6 +19,7 @@ from discovery.base.traffic.roles import Project, Roles
 from discovery.cluster.registry.agent_directory import AgentDirectory
 from discovery.cluster.registry.projects import Projects
 from discovery.cluster.store import Store
+from discovery.daemon.edge.remembered_hosts import RememberedHosts
 from discovery.daemon.node import project_keeper
 from harness.fakes.container_hosts import DOCKER, host
 
@@ -362,6 +364,74 @@ async def test_rebuild_gets_the_last_promotion_that_any_host_has_seen(two_databa
         body = msgspec.json.encode({"saved": seen[index]})
         assert (await two_databases.client.request("PUT", "/api/v1/agents/h1/roles", body)).status == 200
         assert served(two_databases) == (["h2"] if index == 0 == order[0] else ["h1"])
+
+
+async def rebuild_after_a_promotion(site):
+    """Lose a promotion of h2, and return the request with which a host brings it back."""
+    backup = site.registry.store.snapshot()
+    await site.text("service", "promote", "db.shop", "--host", "h2")
+    body = msgspec.json.encode({"saved": state(site).roles("h2")})
+    site.registry.store = Store()
+    restore(site.registry, backup)
+    return "PUT", "/api/v1/agents/h2/roles", body
+
+
+async def test_change_of_another_setting_after_a_rebuild_forgets_no_promotion(two_databases):
+    put_back = await rebuild_after_a_promotion(two_databases)
+    await two_databases.text("service", "set", "db.shop", "--dns-ttl", "7s")
+
+    await two_databases.client.request(*put_back)
+
+    assert served(two_databases) == ["h2"]
+
+
+async def test_host_that_asks_first_after_a_rebuild_does_not_keep_a_promoted_service(shop):
+    await shop.text("project", "share", "shop")
+    await shop.add([with_services(1, "db"), with_services(2, "db")], copy("db", 1), copy("db", 2))
+    put_back = await rebuild_after_a_promotion(shop)
+    await ask(shop, "h1", "db")
+
+    await shop.client.request(*put_back)
+
+    assert served(shop) == ["h2"]
+
+
+async def test_promotion_after_a_rebuild_counts_more_than_what_a_host_remembers(two_databases):
+    put_back = await rebuild_after_a_promotion(two_databases)
+    for name in ("h2", "h1"):
+        await two_databases.text("service", "promote", "db.shop", "--host", name, "--force")
+
+    await two_databases.client.request(*put_back)
+
+    assert served(two_databases) == ["h1"]
+
+
+async def test_edge_brings_back_a_promotion_outside_the_projects(site):
+    await site.add([host(1)], *(replace(copy("db", number), meta=()) for number in (1, 2)))
+    await site.text("service", "promote", "db.shop", "--host", "h1")
+    backup = site.registry.store.snapshot()
+    requests = asyncio.Queue()
+    memory = RememberedHosts(site.registry, lambda path, body: requests.put((path, body)))
+    await site.text("service", "promote", "db.shop", "--host", "h2")
+    site.registry.store = Store()
+    restore(site.registry, backup)
+    memory.replaced()
+
+    sending = asyncio.create_task(memory.run())
+    await site.client.request("PUT", *await requests.get())
+    sending.cancel()
+
+    assert served(site) == ["h2"]
+
+
+async def test_share_gives_a_standby_no_service_unasked(shop):
+    await ask(shop, "h2", "db")
+    await shop.add([with_services(2, "db")], copy("db", 2, priority=1))
+
+    refusal = await shop.text("project", "share", "shop", "--yes", code=1)
+
+    assert "has only a standby" in refusal.stderr
+    await shop.text("project", "share", "shop", "--yes", "--active", "db=h2")
 
 
 async def test_promotion_of_a_stopped_copy_does_not_take_a_running_service_down(two_databases):

@@ -5,6 +5,7 @@ import time
 
 import pytest
 
+from discovery.api.schema.responses.agents import Agents
 from discovery.api.schema.responses.holds import Holds
 from discovery.api.schema.responses.instances import Instances, InstanceView
 from discovery.base.traffic.projects import CallerGroup, PrivateContainer
@@ -267,7 +268,8 @@ INSTANCES = [
 def test_close_names_only_the_callers_that_need_the_opening(server, cli, opening, row, is_named):
     target, caller = opening.split()
     remaining = {"openings": [{"target": "*", "caller": "monitoring"}]}
-    server.respond_with((204, b""), (200, remaining), answer(row), (200, filled(Instances, {"instances": INSTANCES})))
+    hosts, instances = filled(Agents, {}), filled(Instances, {"instances": INSTANCES})
+    server.respond_with((204, b""), (200, remaining), (200, hosts), answer(row), (200, instances))
 
     result = cli("overlay", "close", target, "--to", caller)
 

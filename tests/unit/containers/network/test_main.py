@@ -241,7 +241,7 @@ async def test_daemon_gets_the_report_and_the_registration_with_the_cluster_addr
 
     assert dict(record.spec.meta)["container.cluster_address"] == ADDRESS
     report = running.daemon.received[InstalledNetwork]
-    assert report == InstalledNetwork(OWN.block, group_addresses=report.group_addresses)
+    assert report == InstalledNetwork(OWN.block, group_addresses=report.group_addresses, milestone=report.milestone)
     assert [each.address for each in report.group_addresses] == ["10.210.1.1", "10.210.1.255"]
 
 

@@ -1,0 +1,102 @@
+"""Compose projects on the machines of :mod:`harness.cluster.engine_hosts`, which cost far less than hosts that boot.
+
+Each container answers on port 80 with its host's name, and has the labels and the network that Compose would give it.
+"""
+
+import contextlib
+import os
+import signal
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from discovery.containers import lock
+from harness.cluster.engine_hosts import TIMEOUT_S, Host
+from harness.cluster.setup_hosts import join_commands
+from harness.containers.engine_api import EngineError
+from harness.containers.engine_base import Container
+from harness.waiting import eventually
+
+FAILED: Final = "failed"
+_WGET: Final = f"busybox timeout 2 wget -qO- http://$name/ 2>/dev/null || echo {FAILED}"
+_NOW: Final = "$(busybox cut -d' ' -f1 /proc/uptime)"  # all machines of a test have the same clock
+
+
+class Call(NamedTuple):
+    """A call, with the name of the host that has answered, or :data:`FAILED`."""
+
+    started_s: float
+    answer: str
+    ended_s: float
+
+
+def set_up(first: Host, *, nodes: Sequence[Host] = (), edges: Sequence[Host] = ()) -> None:
+    """Make a cluster with the container network, and share the project ``shop``."""
+    for host in (first, *nodes, *edges):
+        host.run("echo nameserver 127.0.0.53 >/etc/resolv.conf")  # project names need an upstream; nothing listens
+    join_node, join_edge = join_commands(first.set_up("discovery init --containers"))
+    for host in (*nodes, *edges):
+        host.set_up(join_node if host in nodes else join_edge)
+    eventually(lambda: first.run("discovery project share shop"), TIMEOUT_S, "the project")
+
+
+def up(host: Host, name: str, script: str = "", **labels: str) -> Container:
+    """Start ``SERVICE.PROJECT``, with a script in the background. The labels get the prefix ``discovery.``."""
+    service, project = name.split(".")
+    network = f"{project}_default"
+    with contextlib.suppress(EngineError):  # the project has it already
+        host.engine.make_network(network, CheckDuplicate=True)
+    compose = {"project": project, "service": service, "container-number": "1"}
+    all_labels = {f"com.docker.compose.{key}": value for key, value in compose.items()}
+    all_labels |= {f"discovery.{key}": value for key, value in labels.items()}
+    server = f"echo {host.machine.name} >/www/index.html; trap exit TERM; httpd -f -p 80 -h /www &"
+    return host.engine.run(
+        f"{project}-{service}-1",
+        *("sh", "-c", f"{server} ({script or 'true'}) & wait"),
+        labels=all_labels,
+        network=network,
+        host={"Dns": [host.machine.address]},
+        NetworkingConfig={"EndpointsConfig": {network: {"Aliases": [service]}}},
+        ExposedPorts={"80/tcp": {}},
+    )
+
+
+def call(container: Container, name: str) -> str:
+    """Return the name of the host that answers a call, or :data:`FAILED`."""
+    return container.execute("sh", "-c", f"name={name}; {_WGET}").strip()
+
+
+def wait_for(container: Container, name: str, host: Host) -> None:
+    """Wait until a call is answered on a host."""
+    eventually(lambda: call(container, name) == host.machine.name, TIMEOUT_S, f"{name} on {host.machine.name}")
+
+
+def steady_calls(*names: str) -> str:
+    """Return a script for :func:`up` that keeps calling some names."""
+    record = f'echo "{_NOW} $({_WGET}) {_NOW}" >>/tmp/calls'
+    return f"while sleep 0.05; do for name in {' '.join(names)}; do {record}; done; done"
+
+
+def calls_of(container: Container) -> list[Call]:
+    """Return the calls of :func:`steady_calls` since the last time."""
+    lines = container.execute("sh", "-c", "touch /tmp/calls; busybox mv /tmp/calls /tmp/read; cat /tmp/read")
+    return [Call(float(start), answer, float(end)) for start, answer, end in map(str.split, lines.splitlines())]
+
+
+def container_process(host: Host) -> int:
+    """Return the ID that a host's container process has outside the machine."""
+    pid = eventually(lambda: lock.holder(Path(host.machine.folder, "lib/discovery/overlay")), TIMEOUT_S)
+    assert pid is not None
+    return pid
+
+
+@contextlib.contextmanager
+def stopped(pids: Sequence[int]) -> Iterator[None]:
+    """Keep some processes stopped during the block."""
+    for pid in pids:
+        os.kill(pid, signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        for pid in pids:
+            os.kill(pid, signal.SIGCONT)
