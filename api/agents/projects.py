@@ -130,11 +130,14 @@ async def request_roles(call: Call) -> web.StreamResponse:
 
     if "saved" in fields:
         await _put_back(call, host, fields["saved"], may_register)
+    for namespace, service in fields.get("taken", ()):
+        if may_register(namespace):
+            await _apply(call, partial(_record_takeover, call, host, namespace, service))
     await call.registry.barrier()  # the agent takes the response for current
     for request in fields.get("requests", ()):
         if may_register(request.namespace):
             await _apply(call, partial(Projects.grant, host=host, request=request))
-    return call.json_response(_projects(call).roles(host), ALREADY_VISIBLE)
+    return call.json_response(_projects(call).roles(host, call.registry.level), ALREADY_VISIBLE)
 
 
 async def _put_back(call: Call, host: str, saved: Roles, may_register: Callable[[str], bool]) -> None:
@@ -159,6 +162,10 @@ async def _put_back(call: Call, host: str, saved: Roles, may_register: Callable[
     for namespace in remembered:
         if plan(_projects(call), namespace):  # most hosts remember what another has put back already
             await _apply(call, partial(plan, namespace=namespace))
+
+
+def _record_takeover(call: Call, host: str, namespace: str, service: str, projects: Projects) -> Plan:
+    return _as_choice(call, namespace, projects.record_takeover(host, namespace, service))
 
 
 def _as_choice(call: Call, namespace: str, plan: Plan) -> Plan:
@@ -198,6 +205,11 @@ def _name(field: str, value: object) -> str:
     return name
 
 
+def _service(field: str, value: object) -> tuple[str, str]:
+    namespace, _, service = codec.text(field, value).partition("/")
+    return _name(field, namespace), _name(field, service)
+
+
 def _saved_roles(field: str, value: object) -> Roles:
     try:
         roles = msgspec.convert(value, Roles)
@@ -206,8 +218,7 @@ def _saved_roles(field: str, value: object) -> Roles:
     for namespace in roles.projects:
         _name(field, namespace)
     for name in roles.active_hosts:
-        for part in name.partition("/")[::2]:
-            _name(field, part)
+        _service(field, name)
     return roles
 
 
@@ -234,6 +245,10 @@ ROLES: Final = Body(
     {
         "requests": Field(
             list_of(_REQUEST.kind_of(RoleRequest), limits.HOST_CONTAINER_SERVICES_MAX), "For its running containers"
+        ),
+        "taken": Field(
+            list_of(Kind(_service, TEXT.schema), limits.HOST_CONTAINER_SERVICES_MAX),
+            "NAMESPACE/SERVICE of those that were promoted on its host without the cluster",
         ),
         "saved": Field(Kind(_saved_roles, {"type": "object"}), "Its roles from another history, which may be lost"),
     }

@@ -8,7 +8,7 @@ from discovery.api.request.context import Call
 from discovery.api.schema import codec
 from discovery.base import feature_levels
 from discovery.base.errors import Conflict
-from discovery.base.model import REPLICATED, Handover, Service
+from discovery.base.model import REPLICATED, Handover, Service, contenders
 from discovery.base.reserved_keys.agents import HEARTBEAT_S
 from discovery.base.text import brief
 from discovery.cluster.catalog import agent_membership
@@ -43,7 +43,7 @@ async def check_change(call: Call, spec: Service, if_revision: int | None) -> Mo
     is_outdated = if_revision not in (None, revision)  # `apply` reports that
     if is_outdated or spec.active_host == stored:
         return None
-    if Handover.of(spec.active_host):
+    if Handover.of(spec.active_host) or contenders(spec.active_host):
         codec.reject("active_host", f"must be the name of a host, or {REPLICATED}", spec.active_host)
 
     handover = Handover.of(stored)
@@ -82,7 +82,7 @@ def _losing_hosts(call: Call, spec: Service, before: str | None) -> set[str]:
         return set()
     if before in registered and spec.active_host not in registered:
         raise Conflict(f"{name} runs on {before}, but not on {spec.active_host}: start it there first, or add --force")
-    former = hosts if before in (None, REPLICATED) else {str(before)}
+    former = hosts if before in (None, REPLICATED) else set(contenders(before) or [str(before)])
     return former - {spec.active_host}
 
 

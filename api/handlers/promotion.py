@@ -10,7 +10,7 @@ from discovery.api.handlers.active_host import Move
 from discovery.api.request.context import Call
 from discovery.base.command import SetService, Written
 from discovery.base.errors import Conflict, OutcomeUnknown, RegistryError
-from discovery.base.model import REPLICATED, Handover, Service, ServiceRecord
+from discovery.base.model import REPLICATED, Handover, Service, ServiceRecord, contenders
 from discovery.base.text import brief
 from discovery.cluster.registry import handovers, remembered_hosts
 from discovery.cluster.registry.agent_contacts import Lag, NodeRegistry
@@ -30,6 +30,8 @@ async def write(call: Call, command: SetService, move: Move | None) -> Written:
             command = replace(command, if_revision=move.revision)
         if move.before in (None, REPLICATED):
             return await _end_replicas(call, command, move)
+        if contenders(move.before):
+            return await _end_dispute(call, command, move)
         handover = Handover(str(move.before), spec.sole_host)
         command = replace(command, service=replace(spec, active_host=str(handover)))
 
@@ -71,6 +73,13 @@ async def _end_replicas(call: Call, command: SetService, move: Move) -> Written:
         await handovers.write_step(call.registry, undo, call.actor)
         raise _unfenced(record.spec, late, move.before)
     return result
+
+
+async def _end_dispute(call: Call, command: SetService, move: Move) -> Written:
+    """Choose among hosts that have all lost the calls. The dispute itself was the first step."""
+    if late := await _late_hosts(call, move.fencing, move.revision, handovers.FENCE_S_MAX):
+        raise _unfenced(command.service, late, None)
+    return await call.write(command)
 
 
 async def start_notes(call: Call, record: ServiceRecord | None) -> tuple[str, ...]:

@@ -17,6 +17,7 @@ from discovery.base.text import printable
 BACKUP_OVERDUE_S_MAX: Final = 600.0
 STARTS_MAX: Final = 3  # starts of one child process before it is reported; an upgrade accounts for two
 OF_CLUSTER: Final = frozenset({"login_rule", "allow_from"})  # about the replicated state, so all nodes raise them
+AWAITS_ROLE: Final = "awaits_role"  # a host has booted without a leader, and withholds a service that has another copy
 RENEW_REMEDY: Final = (
     "run `discovery certs renew NODE` and replace the files; no restart is needed. If the CA is expiring, create a new "
     "one with `discovery certs init --dir NEW`, issue new certificates and distribute the new ca.pem"

@@ -121,7 +121,7 @@ HOLDERS: Final = 17
 WAL_SUFFIX: Final = 17
 """The segments of the Raft log end in ``.wal``, because cleanup jobs delete ``*.log``."""
 HANDOVERS: Final = 17
-"""A service has no active host between the two steps of a promotion. The state dates the choices after a rebuild."""
+"""A service can have no active host, in a promotion or a dispute. The state dates the choices after a rebuild."""
 FLOOR: Final = 16
 """The level of the previous release. A peer below it is refused, and a leader raises the cluster to it at once."""
 LEVEL: Final = 17

@@ -15,6 +15,7 @@ are encoded as arrays, so a new field goes at the end.
 """
 
 import re
+from collections.abc import Iterable
 from typing import Final, Literal
 
 import msgspec
@@ -401,6 +402,17 @@ class Handover(msgspec.Struct, frozen=True):
         return f"{self.former}>{self.successor}"
 
 
+def dispute(hosts: Iterable[str]) -> str:
+    """Return the ``active_host`` of a service that several hosts have served. It names none, so no copy gets calls."""
+    return "|".join(sorted(set(hosts)))
+
+
+def contenders(active_host: str | None) -> list[str]:
+    """Return the hosts of a :func:`dispute`, or none if an ``active_host`` is something else."""
+    hosts = (active_host or "").split("|")
+    return hosts if len(hosts) > 1 else []
+
+
 class Service(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """The settings of a service. They are optional: instances can register without them.
 
@@ -417,7 +429,7 @@ class Service(msgspec.Struct, frozen=True, gc=False, array_like=True):
         allow_from: who may call it in the mesh, as ``NAMESPACE/SERVICE`` or ``NAMESPACE/*``.
         service_address: whether it gets a service address; ``None`` for the cluster's setting.
         active_host: the only host whose instances get calls, :data:`REPLICATED`, or ``None`` if nobody has decided.
-            During a promotion, it is the text of a :class:`Handover`.
+            It can also be the text of a :class:`Handover`, or a :func:`dispute`.
     """
 
     namespace: str

@@ -11,7 +11,7 @@ import msgspec
 from msgspec.structs import asdict, replace
 
 from discovery.base import feature_levels, limits
-from discovery.base.model import Handover, Policy, Service
+from discovery.base.model import Handover, Policy, Service, contenders
 
 _NO_RULES: Final = Policy()
 _DEFAULTS: Final = asdict(Service("", "")) | asdict(_NO_RULES)
@@ -214,6 +214,6 @@ def levels(spec: Service) -> set[int]:
     needed = {BY_NAME[name].level for name, value in values(spec).items() if value != _DEFAULTS[_FIELDS[name]]}
     if spec.has_routing:  # also a policy without any rule, which only validation rejects
         needed.add(feature_levels.POLICIES)
-    if Handover.of(spec.active_host):
+    if Handover.of(spec.active_host) or contenders(spec.active_host):
         needed.add(feature_levels.HANDOVERS)
     return needed | {feature_levels.BASE}

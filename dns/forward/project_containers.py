@@ -77,8 +77,10 @@ class ProjectContainers(NamedTuple):
 
     def service_address(self, service: bytes, without_daemon: Balancer = "") -> str:
         """Return the address of a service if the kernel of the caller's host balances it, or an empty string."""
-        balancer = self.zone.hosts.balancer(self.host) or without_daemon
-        if not (balancer and self.host.network.has_service_addresses):
+        balancer = self.zone.hosts.balancer(self.host)
+        if not balancer and self.host.network.has_service_addresses:
+            balancer = without_daemon
+        if not balancer:
             return ""
         return self.zone.service_addresses.offer((self.namespace, service), balancer).address
 

@@ -52,7 +52,7 @@ NO_OFFER: Final = Offer()
 
 def is_offered(record: AddressRecord, balancer: Balancer, state: AddressState) -> bool:
     """Return whether DNS answers with an address. Of another host, it only knows that it installs all addresses."""
-    if record.obstacle:
+    if record.obstacle or (balancer == "alone" and record.address not in state.own_addresses):
         return False
     return balancer == "elsewhere" or record.revision <= state.installed_revision
 
@@ -109,9 +109,11 @@ class AddressTable:
             if roster.address_record is not None and roster.address_record.revision > state.installed_revision:
                 self._note_arrival(roster)
         low, high = sorted((self._state.installed_revision, state.installed_revision))
+        toggled = set(self._state.own_addresses) ^ set(state.own_addresses)
         self._state = state
-        for roster in self.rosters.values() if low != high else ():
-            if roster.address_record is not None and low < roster.address_record.revision <= high:
+        for roster in self.rosters.values() if low != high or toggled else ():
+            record = roster.address_record
+            if record is not None and (low < record.revision <= high or record.address in toggled):
                 roster.report_change(None)
 
     def tick(self, now_s: float) -> None:

@@ -202,6 +202,40 @@ def test_cut_off_host_serves_its_projects_after_a_reboot(hosts):
         wait_until_healthy(n1)
 
 
+@pytest.mark.parametrize("outage", ["power_off", "crash"])
+def test_first_host_to_boot_serves_its_proxy_and_after_one_command_its_database(hosts, outage):
+    n1, _, n3 = hosts
+    services = {name: stand_in(restart="always", labels=REPLICAS) for name in ("proxy", "web")}
+    services["db"] = stand_in(restart="always", labels=SHOP["db"]["labels"])
+    with project("stall", services) as stall:
+        for host in hosts:
+            stall.up(host, "proxy", "web")
+        stall.variables[n3] = "PRIORITY=1"
+        for host in (n3, n1):
+            stall.up(host, "db")
+        stall.container(n1, "proxy").wait_for("web.stall", *(f"web.stall@{host.name}" for host in hosts))
+        eventually(lambda: n1.output('grep -o \'"stall","db"\' /var/lib/discovery/overlay/services.json'), TIMEOUT_S)
+        for host in hosts:
+            getattr(host, outage)()
+
+        try:
+            n1.boot()
+            proxy = stall.container(n1, "proxy")
+            proxy.wait_for("web.stall", "web.stall@n1")
+            assert not answers(proxy.call("db.stall"))
+
+            [promote] = finding(n1, "problem", "does not serve db.stall")
+            n1.output(f"{promote} --yes")
+
+            for name in ("db", "db.stall"):
+                proxy.wait_for(name, "db.stall@n1")
+        finally:
+            for host in hosts[1:]:
+                host.boot()
+        stall.container(n3, "proxy").wait_for("db.stall", "db.stall@n1")
+    wait_until_healthy(n1)
+
+
 @pytest.fixture
 def outsiders(hosts):
     """Run `redis` and `billing` in the default namespace on the third host, and an unlabeled caller on the second."""

@@ -28,8 +28,11 @@ UNDELIVERED: Final = ("discovery.undelivered", "true")
 """The metadata that marks an instance for the DNS workers as one that only the callers on their own host may get."""
 _CALLERS_MAX: Final = 4096  # source addresses whose host is remembered
 
-Balancer = Literal["", "here", "elsewhere"]
-"""The host whose kernel balances a caller's service addresses. It is empty for a caller that gets none."""
+Balancer = Literal["", "here", "alone", "elsewhere"]
+"""The host whose kernel balances a caller's service addresses. It is empty for a caller that gets none.
+
+``alone`` is this host while it can vouch only for the addresses that lead to its own containers.
+"""
 
 
 class SubnetRoute(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -85,12 +88,14 @@ class AddressState(msgspec.Struct, frozen=True, omit_defaults=True):
         installed_revision: this host's kernel has the addresses up to this revision.
         failed_hosts: the hosts with service addresses whose agents have failed.
         overlay_range: that of this host, or empty.
+        own_addresses: those that lead only to this host's containers, while it does without the cluster.
     """
 
     is_default: bool = False
     installed_revision: int = 0
     failed_hosts: tuple[str, ...] = ()
     overlay_range: str = ""
+    own_addresses: tuple[str, ...] = ()
 
 
 class NetworkedHost(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -299,7 +304,7 @@ class Hosts:
     def balancer(self, host: NetworkedHost) -> Balancer:
         """Return who balances the service addresses of the callers on one of these hosts."""
         if not host.network.has_service_addresses or self.own is None:
-            return ""
+            return "alone" if host is self.own and host.service_addresses.own_addresses else ""
         if host is self.own:
             return "here"
         # Without its daemon, a host's kernel learns of no new instance.

@@ -64,6 +64,7 @@ class Roles(msgspec.Struct, frozen=True):
         projects: by namespace.
         active_hosts: those of the projects' services.
         contested: the services that have a copy on another host, and that a promotion could take from this one.
+        has_disputes: every node can record that a host has taken a service without the cluster.
     """
 
     history: str = ""
@@ -72,6 +73,7 @@ class Roles(msgspec.Struct, frozen=True):
     projects: dict[str, Project] = {}
     active_hosts: dict[str, str] = {}
     contested: tuple[str, ...] = ()
+    has_disputes: bool = False
 
     def of_project(self, host: str, namespace: str) -> Role:
         """Return the role of a container that is no copy of a service."""

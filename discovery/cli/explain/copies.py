@@ -46,3 +46,8 @@ def apart_remedy(namespace: str, host: str) -> str:
         f"if it has moved, run `discovery project release {namespace} --host {host}`; "
         "otherwise, one of them needs another name (`docker compose -p NAME`, which starts with new volumes)"
     )
+
+
+def dispute_remedy(name: str) -> str:
+    """Return what to do about a service that a host has taken without the cluster, while that named another."""
+    return f"compare the data of the copies, and run `discovery service promote {name} --host HOST` for the right one"

@@ -165,6 +165,7 @@ def diagnose(facts: Facts) -> Explanation:
     if any(finding.code in ("no_service", "all_removed") for finding in findings) or facts.is_away:  # these say more
         about_calls = [finding for finding in about_calls if finding.code not in ("no_service", "no_mesh_port")]
     findings = [*about_calls, *findings] if facts.caller else [*findings, *about_calls]
+    findings = [*projects.about_lone_host(facts), *findings]
     findings.sort(key=lambda finding: _SEVERITIES.index(finding.severity))
 
     report = call_report or mesh_report

@@ -10,7 +10,8 @@ from typing import Final, Literal, NamedTuple
 
 from discovery.api.schema.responses.instances import InstanceView
 from discovery.api.schema.responses.resolve import Resolved, ResolvedRecord
-from discovery.base.model import REPLICATED, Handover
+from discovery.base.conditions import AWAITS_ROLE
+from discovery.base.model import REPLICATED, Handover, contenders
 from discovery.base.naming.environments import namespace_in
 from discovery.base.text import brief
 from discovery.base.traffic import container_meta, projects, reach
@@ -71,13 +72,7 @@ def diagnose(facts: Facts) -> Iterator[Finding]:
     if facts.environment:
         message = f"In the environment {facts.environment}, this name means {target.path}."
         yield Finding("note", "environment_name", message, "The other commands and the API need that namespace.")
-    active_host = facts.active_host
-    if handover := Handover.of(active_host):
-        message = f"No instance gets calls while the service moves from {handover.former} to {handover.successor}."
-        yield Finding("error", "active_host", message, "A leader finishes or undoes that promotion within 8 s.")
-    elif active_host not in (None, REPLICATED) and not instances.has_active(facts):
-        message = f"Only the instances on the active host {active_host} get calls, and it has none."
-        yield Finding("error", "active_host", message, "Start one there, or move it with discovery service promote.")
+    yield from _about_active_host(facts)
     if apart := _apart_hosts(facts, target.namespace):
         message = f"The containers of {target.namespace} on {brief(apart)} are not part of that project."
         yield Finding(
@@ -87,6 +82,36 @@ def diagnose(facts: Facts) -> Iterator[Finding]:
     if private is not None and not is_asked(facts):
         yield _about_privacy(facts, private)
         yield from arrival.about_port(facts, _callees(facts))
+
+
+def about_lone_host(facts: Facts) -> Iterator[Finding]:
+    """Yield why a host that has booted without a leader does not serve its own copy. Other findings follow from it."""
+    name = f"{facts.target.service}.{facts.target.namespace}"
+    for host, raised in facts.conditions.items():
+        for condition in (each for each in raised if each.name == AWAITS_ROLE):
+            if name in condition.what.replace(",", " ").split():
+                message = f"{host} has booted without a leader, so it cannot tell whether its copy is still active."
+                remedy = (
+                    "Bring back enough nodes for a leader. If the other copies are down and this one has the data, "
+                    f"run `discovery service promote {name} --local` on {host} as root."
+                )
+                yield Finding("error", AWAITS_ROLE, message, remedy)
+
+
+def _about_active_host(facts: Facts) -> Iterator[Finding]:
+    active_host = facts.active_host
+    name = f"{facts.target.service}.{facts.target.namespace}"
+    if handover := Handover.of(active_host):
+        message = f"No instance gets calls while the service moves from {handover.former} to {handover.successor}."
+        yield Finding("error", "active_host", message, "A leader finishes or undoes that promotion within 8 s.")
+    elif hosts := contenders(active_host):
+        message = f"No instance gets calls, because after `promote --local` the copies on {brief(hosts)} may differ."
+        yield Finding("error", "active_host", message, f"Remedy: {copies.dispute_remedy(name)}.")
+    elif active_host not in (None, REPLICATED) and not (instances.has_active(facts) or any(about_lone_host(facts))):
+        message = f"Only the instances on the active host {active_host} get calls, and it has none."
+        option = "" if facts.has_leader else " --local"
+        remedy = f"Start one there, or move it with discovery service promote{option}."
+        yield Finding("error", "active_host", message, remedy)
 
 
 def is_in_project(facts: Facts) -> bool:

@@ -5,6 +5,7 @@ import sys
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from http import HTTPStatus
+from pathlib import Path
 from typing import Any, Final
 
 import click
@@ -27,6 +28,7 @@ from discovery.client.problem import format_problem
 from discovery.client.service_names import Service
 lazy from discovery.api.schema.responses.instances import Instances
 lazy from discovery.api.schema.responses.outages import Outages
+lazy from discovery.cli.services import local_promotion
 
 ATTEMPTS_MAX: Final = 10
 ADDRESS_POLLS_MAX: Final = 20
@@ -345,14 +347,31 @@ def split_(
 
 @service.command()
 @_service_options
-@click.option("--host", required=True, help="The host whose instances get the calls from now on")
+@click.option("--host", default="", help="The host whose instances get the calls from now on")
 @click.option(
     "--force", is_flag=True, help="Go ahead although the former host does not confirm, or the copy does not run"
 )
+@click.option("--local", is_flag=True, help="As root, serve this host's copy although the cluster has no leader")
+@click.option(
+    "--config-dir",
+    type=click.Path(file_okay=False, path_type=Path),
+    metavar="DIR",
+    help="With --local, the directory of this host's configuration  [default: /etc/discovery]",
+)
+@options.yes
 @options.if_revision
 @options.client
 def promote(
-    name: str, namespace: str, host: str, force: bool, if_revision: int | None, as_json: bool, client: http.Client
+    name: str,
+    namespace: str,
+    host: str,
+    force: bool,
+    local: bool,
+    config_dir: Path | None,
+    yes: bool,
+    if_revision: int | None,
+    as_json: bool,
+    client: http.Client,
 ) -> None:
     """Give all calls of a service to its copy on one host.
 
@@ -362,13 +381,24 @@ def promote(
     The new copy gets calls only after the former host has confirmed that its own refuses them. Without that, the
     promotion is undone after 7 s. With --force, the neighbors of the former host's copy can call it
     until that host hears of the change.
+
+    With --local, nothing stops the other copies, so the command warns and asks. If the returning cluster names another
+    active host, no copy gets calls until you promote one.
     """
     target = targets.service(name, namespace)
     host = host.strip().lower()
+    if local:
+        host = local_promotion.promote(target, host, config_dir, yes)
+        text = f"{target} is active on {host}, for the callers there, until the cluster returns"
+        output.show({"namespace": target.namespace, "name": target.name, "active_host": host}, text, as_json)
+        return
+    if not host:
+        raise click.UsageError("name the host with --host, or use --local on it while the cluster has no leader")
     if host == REPLICATED:
         raise click.UsageError(
             f"--host must name one host; for replicas, run `discovery service set {target} --replicated`"
         )
+    _require_leader(client, target, host)
     listing.hint_if_unknown(client, target)
     before, (view, document) = _update(
         client, target, {"active_host": host}, (), if_revision, None, may_create=False, force=force
@@ -384,6 +414,14 @@ def promote(
             output.note("On a host that cannot be reached, its neighbors can call it until that host hears of this.")
     if former_host != host:
         callers.note_affected(client, [target])
+
+
+def _require_leader(client: http.Client, target: Service, host: str) -> None:
+    """Exit with 1 if a promotion cannot be written, and name the other way."""
+    response = client.get(f"{target.path()}?consistency=strong")
+    if response.status == HTTPStatus.SERVICE_UNAVAILABLE:
+        hint = f"if the cluster cannot come back soon, run `discovery service promote {target} --local` on {host}"
+        output.fail(format_problem(response), hint=hint)
 
 
 def _update(

@@ -621,9 +621,15 @@ def firewall_instructions(daemon: LocalDaemon) -> list[str]:
 @contextlib.contextmanager
 def running(layout: Layout) -> Iterator[Progress]:
     """Show progress during the block, and report its errors."""
+    with reporting_errors(), preflight.exclusive(layout), Progress("checking this host") as progress:
+        yield progress
+
+
+@contextlib.contextmanager
+def reporting_errors() -> Iterator[None]:
+    """Print an error of the block, and exit."""
     try:
-        with preflight.exclusive(layout), Progress("checking this host") as progress:
-            yield progress
+        yield
     except SetupError as error:
         output.fail(str(error), hint=error.hint)
     except RegistryError as error:

@@ -10,9 +10,10 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from discovery.base import feature_levels
 from discovery.base.command import Delete, Put, SetService
 from discovery.base.errors import Conflict
-from discovery.base.model import REPLICATED, is_name
+from discovery.base.model import REPLICATED, Handover, contenders, dispute, is_name
 from discovery.base.naming.environments import namespace_in
 from discovery.base.reserved_keys import project_keys, service_addresses
 from discovery.base.reserved_keys.agents import stored_flags
@@ -62,8 +63,8 @@ class Projects(NamedTuple):
                     found.setdefault(namespace, {}).setdefault(service.name, {})[host.name] = service
         return found
 
-    def roles(self, host: str) -> Roles:
-        """Return what a host must know."""
+    def roles(self, host: str, level: int = feature_levels.LEVEL) -> Roles:
+        """Return what a host must know, at a feature level."""
         projects = self.records()
         active_hosts = {names: each for names, each in self.store.active_hosts.items() if names[0] in projects}
         own = {names for names, each in active_hosts.items() if each == host}
@@ -76,6 +77,7 @@ class Projects(NamedTuple):
             projects=projects,
             active_hosts={"/".join(names): each for names, each in active_hosts.items()},
             contested=tuple(sorted(self._on_other_hosts(host, own))),
+            has_disputes=level >= feature_levels.HANDOVERS,
         )
 
     def _on_other_hosts(self, host: str, services: Collection[tuple[str, str]]) -> set[str]:
@@ -123,6 +125,18 @@ class Projects(NamedTuple):
             return plan + self._activate(*names, REPLICATED)
         is_decided = active_host is not None or request.service in project.unconfirmed
         return plan if is_decided else plan + self._activate(*names, host)
+
+    def record_takeover(self, host: str, namespace: str, service: str) -> Plan:
+        """Plan to record that a host has served its copy on its own operator's word. Another's copy may differ now."""
+        project = self.find(namespace)
+        active_host = self.store.active_hosts.get((namespace, service), host)
+        if project is None or not project.includes(host) or active_host == REPLICATED:
+            return []
+        if handover := Handover.of(active_host):
+            others = [handover.former, handover.successor]
+        else:
+            others = contenders(active_host) or [active_host]
+        return self._activate(namespace, service, dispute([host, *others]))  # one host alone is no dispute
 
     def share(self, namespace: str, chosen: Mapping[str, str], default_host: str = "") -> Plan:
         """Plan to let a project span hosts. Raises Conflict.

@@ -17,6 +17,9 @@ class HostRoles(msgspec.Struct, frozen=True):
     Args:
         boot: the boot in which the process last started.
         doubted: the services that may have been promoted elsewhere while this host was down.
+        unverified: its other services in shared projects. A second copy may have been started and promoted meanwhile,
+            so they wait too, but only briefly.
+        taken: those that an operator has promoted here without the cluster, until the cluster has recorded that.
     """
 
     cluster: Roles = Roles()
@@ -24,12 +27,37 @@ class HostRoles(msgspec.Struct, frozen=True):
     environment: str = ""
     boot: str = ""
     doubted: tuple[str, ...] = ()
+    unverified: tuple[str, ...] = ()
+    taken: tuple[str, ...] = ()
 
     def in_boot(self, boot: str) -> HostRoles:
-        """Return the roles at the start of a process. Only a service with a second copy can have moved."""
+        """Return the roles at the start of a process."""
         if boot == self.boot:
             return self
-        return replace(self, boot=boot, doubted=tuple(sorted({*self.doubted, *self.cluster.contested})))
+        doubted = {*self.doubted, *self.cluster.contested, *self.taken}
+        unverified = set(filter(self._can_move_away, self.cluster.active_hosts)) - doubted
+        return replace(self, boot=boot, doubted=tuple(sorted(doubted)), unverified=tuple(sorted(unverified)))
+
+    def _can_move_away(self, name: str) -> bool:
+        return self.cluster.active_hosts.get(name) == self.host and self.cluster.is_shared(name.partition("/")[0])
+
+    def taking(self, name: str) -> HostRoles:
+        """Return the roles after an operator has promoted this host's copy of a service without the cluster."""
+        return replace(
+            self,
+            doubted=tuple(each for each in self.doubted if each != name),
+            unverified=tuple(each for each in self.unverified if each != name),
+            taken=tuple(sorted({*self.taken, name})),
+        )
+
+    def confirmed(self) -> HostRoles:
+        """Return the roles once a leader has heard of the taken services, and has named the active hosts."""
+        return replace(self, doubted=(), unverified=(), taken=())
+
+    @property
+    def served_alone(self) -> tuple[str, ...]:
+        """The taken services, except those that wait again after a boot."""
+        return tuple(name for name in self.taken if name not in self.doubted)
 
     def of(self, labels: Mapping[str, str]) -> Role:
         """Return the role of a container. One outside the projects is active."""
@@ -40,12 +68,24 @@ class HostRoles(msgspec.Struct, frozen=True):
         if compose.is_one_off(labels) or is_first_replica:
             return self.cluster.of_project(self.host, names[0])
         role = self.cluster.of_service(self.host, *names)
-        return "waiting" if role == "active" and "/".join(names) in self.doubted else role
+        name = "/".join(names)
+        if role != "apart" and name in self.taken:
+            role = "active"
+        return "waiting" if role == "active" and (name in self.doubted or name in self.unverified) else role
 
     def is_copy(self, labels: Mapping[str, str]) -> bool:
         """Return whether a container may be one of several copies of a service, of which only one may get calls."""
-        is_contested = "/".join(compose.registered_as(labels, self.environment) or ()) in self.cluster.contested
-        return is_contested or self.of(labels) in ("inactive", "waiting")
+        name = self._name(labels)
+        if name in self.cluster.contested or name in self.taken:
+            return True
+        return name not in self.unverified and self.of(labels) in ("inactive", "waiting")
+
+    def may_get_copy(self, labels: Mapping[str, str]) -> bool:
+        """Return whether another host could start a copy of a container's service, and get its calls."""
+        return self._can_move_away(self._name(labels))
+
+    def _name(self, labels: Mapping[str, str]) -> str:
+        return "/".join(compose.registered_as(labels, self.environment) or ())
 
     def request_for(self, labels: Mapping[str, str]) -> RoleRequest | None:
         """Return what to ask the cluster for a running container."""
@@ -60,7 +100,7 @@ class HostRoles(msgspec.Struct, frozen=True):
     def awaited_primary(self, labels: Mapping[str, str]) -> str:
         """Return ``SERVICE.NAMESPACE`` if a container is the standby of a service that has no active host yet."""
         names = compose.registered_as(labels, self.environment)
-        if names is None or not self.cluster.awaits_host(*names) or compose.is_one_off(labels):
+        if names is None or not self.cluster.awaits_host(*names) or self.of(labels) != "waiting":
             return ""
         return f"{names[1]}.{names[0]}" if compose.is_standby(labels) else ""
 

@@ -18,6 +18,7 @@ from discovery.base.traffic.roles import Role
 DIRECTORY: Final = "overlay"  # in the data directory
 MEMBERSHIP: Final = "membership.json"
 ROLES: Final = "roles.json"
+TAKEOVER: Final = "takeover.json"  # from `service promote --local`, until the process has read it
 REPORT: Final = "report.json"
 SERVICES: Final = "services.json"
 CONFIRMED_S_MAX: Final = limits.OVERLAY_QUARANTINE_S - 60
@@ -86,6 +87,7 @@ class Services(msgspec.Struct, frozen=True):
         suspect_hosts: the hosts that the cluster has marked.
         history: that of the registry.
         is_saved_copy: the daemon has just started, and the process may already have newer ones.
+        boot: the one in which the record was made.
     """
 
     version: int = 0
@@ -96,6 +98,7 @@ class Services(msgspec.Struct, frozen=True):
     history: str = ""
     by_address: dict[str, BalancedService] = {}
     is_saved_copy: bool = False
+    boot: str = ""
 
 
 def is_recent(time_s: float | None, now_s: float) -> bool:
@@ -141,6 +144,7 @@ class InstalledNetwork(msgspec.Struct, frozen=True):
         silent_peers: the names of the hosts from which the tunnel gets no response.
         group_addresses: the source addresses of its calls through the tunnel.
         milestone: the last one whose rules are all in the kernel; ``None`` from a process of the previous release.
+        taken: the services that it serves because of `service promote --local`, as ``NAMESPACE/SERVICE``.
     """
 
     block: str = ""
@@ -151,3 +155,4 @@ class InstalledNetwork(msgspec.Struct, frozen=True):
     silent_peers: tuple[str, ...] = ()
     group_addresses: tuple[GroupAddress, ...] = ()
     milestone: Milestone | None = None
+    taken: tuple[str, ...] = ()

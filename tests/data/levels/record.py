@@ -294,7 +294,7 @@ class Recorder:
         return c.SetService(settings, clears_service_address=self.pick(False, True))
 
     def active_host_command(self):
-        without_host = (">".join(AGENTS[:2]), ">") if self.level >= feature_levels.HANDOVERS else ()
+        without_host = (">".join(AGENTS[:2]), "|".join(AGENTS), ">") if self.level >= feature_levels.HANDOVERS else ()
         settings = Service(*self.pick(*SERVICES), active_host=self.pick(None, REPLICATED, *AGENTS, *without_host))
         return c.SetService(settings, clears_active_host=self.pick(False, True))
 

@@ -5,13 +5,18 @@ Each container answers on port 80 with its host's name, and has the labels and t
 
 import contextlib
 import os
+import re
+import secrets
 import signal
+import time
 from collections.abc import Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from discovery.containers import lock
 from harness.cluster.engine_hosts import TIMEOUT_S, Host
+from harness.cluster.processes import alive, children, descendants
 from harness.cluster.setup_hosts import join_commands
 from harness.containers.engine_api import EngineError
 from harness.containers.engine_base import Container
@@ -100,3 +105,47 @@ def stopped(pids: Sequence[int]) -> Iterator[None]:
     finally:
         for pid in pids:
             os.kill(pid, signal.SIGCONT)
+
+
+def _start_command(host: Host) -> str:
+    return str(re.findall(r"(?m)^start +(.+)$", host.output)[0])
+
+
+def shut_down(host: Host, *, is_orderly: bool) -> None:
+    """Stop a host's containers, its container process and its daemon: in that order, or as a power loss does."""
+    process, supervisor = container_process(host), _supervisor(host)
+    if not is_orderly:
+        for pid in (process, supervisor, *descendants(supervisor)):
+            os.kill(pid, signal.SIGKILL)
+    for container in host.engine.containers():
+        container.stop(timeout_s=0)
+    if is_orderly:
+        time.sleep(1)  # as long as the engine takes to stop; with a quorum, the containers are deregistered meanwhile
+        for pid in (process, supervisor):
+            os.kill(pid, signal.SIGTERM)
+            eventually(partial(_has_exited, pid), TIMEOUT_S, "the exit")
+    host.run("ip link delete discovery0")
+    host.run("nft list tables | grep ' discovery' | while read -r table; do nft delete $table; done")
+
+
+def _has_exited(pid: int) -> bool:
+    return not alive(pid)
+
+
+def _supervisor(host: Host) -> int:
+    for pid in children(host.machine.first_process()):
+        if {b"serve", b"edge"} & set(Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")):
+            return pid
+    raise ProcessLookupError(f"{host.machine.name} has no daemon")
+
+
+def boot(host: Host) -> None:
+    """Start a host after :func:`shut_down`, in the order of its units."""
+    host.machine.environment["DISCOVERY_TESTING_BOOT_ID"] = secrets.token_hex()
+    log = host.machine.folder / "overlay.log"
+    log.unlink(missing_ok=True)
+    host.run("setsid --fork discovery overlay run --config /etc/discovery/discovery.toml >../overlay.log 2>&1")
+    host.run(_start_command(host))
+    eventually(lambda: "started" in log.read_text(), TIMEOUT_S, "the container process")
+    for container in host.engine.containers():
+        container.start()

@@ -10,7 +10,7 @@ from typing import Final
 
 from discovery.api.schema.responses.cluster import Member
 from discovery.api.schema.responses.outages import Outages
-from discovery.base.conditions import MAX_STALE, Condition
+from discovery.base.conditions import AWAITS_ROLE, MAX_STALE, Condition
 from discovery.base.text import counted
 from discovery.cli.explain.cluster import contents, hosts, projects, quorum, security
 from discovery.cli.explain.cluster.facts import ClusterFacts, Finding, NodeReport, is_pod
@@ -26,7 +26,14 @@ _EMPTY: Final = "has an empty data directory, so it neither votes nor serves"
 
 
 def diagnose(facts: ClusterFacts) -> list[Finding]:
-    """Return all findings, problems first."""
+    """Return all findings, problems first. A host that withholds its own service leads, because that has a remedy."""
+    findings = _all_findings(facts)
+    hosts = filter(None, (*facts.reachable, facts.cut_off_edge))
+    raised = ((host.id, each) for host in hosts for each in host.conditions if each.name == AWAITS_ROLE)
+    return list(dict.fromkeys([*(Finding.of(*each) for each in raised), *findings]))
+
+
+def _all_findings(facts: ClusterFacts) -> list[Finding]:
     if not facts.reachable:
         return [_no_reports(facts.nodes[0])]
     if edge := facts.cut_off_edge:

@@ -29,9 +29,11 @@ from discovery.cluster.registry.served import ServedRegistry
 from discovery.containers.link import Link
 from discovery.containers.model import overlay_files
 from discovery.containers.model.messages import Peers
-from discovery.containers.model.overlay_files import InstalledNetwork, Services, is_recent
+from discovery.containers.model.overlay_files import BalancedService, InstalledNetwork, Services, is_recent
 from discovery.containers.network.daemon.address_plan import AddressPlan
 from discovery.containers.network.daemon.milestones import Milestones
+from discovery.containers.network.daemon.own_backends import OwnBackends
+from discovery.host.agent.record_file import boot_id
 from discovery.host.agent.view import HostView
 
 TICK_S: Final = 2.0
@@ -89,9 +91,13 @@ class AddressInstaller:
         # The rules outlast a restart, so what was last reported about them holds until the process connects.
         self._report = StateFile(directory / overlay_files.REPORT, InstalledNetwork()).value
         self._has_new_peers = self._has_new_roles = True
-        self._plan = AddressPlan(self._services, self._range, Position(config.id, config.agent.locality))
+        self._position = Position(config.id, config.agent.locality)
+        self._plan = AddressPlan(self._services, self._range, self._position)
+        self._boot = boot_id()
+        self._own: dict[str, BalancedService] = {}  # these replace some of `_services` for the process, but not on disk
         self._is_planning = False  # not before the store is current: it may be older than the file
 
+        self._level = 0
         self._agents_version = (-1, -1)
         self._failed: tuple[str, ...] = ()
         self._trouble: Condition | None = None
@@ -150,6 +156,7 @@ class AddressInstaller:
             self._plan.review(view.changed_services)
             differences = [view.change_at(location) for location in view.changed if location in view.locations]
             self._plan.applied(differences, time.time())
+        if self._plan.by_address:
             self._woken.set()
 
     def _on_report(self, report: InstalledNetwork) -> None:
@@ -185,13 +192,16 @@ class AddressInstaller:
             self._send_roles()
             self._send_peers()
             await self._update_services()
+            self._update_own_backends()
             self._send_milestone()
         self._publish()
 
     def _send_roles(self) -> None:
+        if self._registry.level > self._level:  # that changes no revision
+            self._level, self._has_new_roles = self._registry.level, True
         if self._registry.store.history and self._has_new_roles:
             self._has_new_roles = False
-            self._link.send(Projects(self._registry.store, self._agents).roles(self._name))
+            self._link.send(Projects(self._registry.store, self._agents).roles(self._name, self._level))
 
     def _send_peers(self) -> None:
         if self._registry.store.history and self._has_new_peers:
@@ -242,14 +252,30 @@ class AddressInstaller:
         wanted = Services(
             sent.version, plan.revision, sent.confirmed_s, plan.failed_s, suspects, plan.history, plan.by_address
         )
+        wanted = replace(wanted, boot=self._boot)
         is_confirmation_due = not 0 <= plan.confirmed_s - sent.confirmed_s < CONFIRM_INTERVAL_S
         if wanted != sent or is_confirmation_due:
             self._services = replace(
                 wanted, version=time.time_ns(), confirmed_s=plan.confirmed_s, by_address=plan.by_address.copy()
             )
-            self._link.send(self._services)
+            self._send_with_own_backends()
             if plan.by_address or sent.by_address:
                 self._saved.set(self._services)
+
+    def _update_own_backends(self) -> None:
+        has_booted = self._services.boot not in ("", self._boot)  # and has not heard from a leader since
+        own = {}
+        if has_booted or self._report.taken:
+            backends = OwnBackends(self._view.store, self._position, self._report.taken)
+            own = backends.plan(self._services.by_address, has_booted=has_booted)
+        if own != self._own:
+            self._own = own
+            self._services = replace(self._services, version=time.time_ns(), is_saved_copy=False)
+            self._send_with_own_backends()
+
+    def _send_with_own_backends(self) -> None:
+        services = self._services
+        self._link.send(replace(services, by_address=services.by_address | self._own) if self._own else services)
 
     def _find_trouble(self) -> Condition | None:
         report, sent = self._report, self._services
@@ -270,6 +296,7 @@ class AddressInstaller:
             installed_revision=report.services_revision,
             failed_hosts=tuple(host.name for host in failed),
             overlay_range=self._range,
+            own_addresses=tuple(sorted(self._own)) if report.block else (),
         )
         if self._range:
             self._trouble = self._find_trouble()

@@ -3,7 +3,7 @@
 import asyncio
 import itertools
 import logging
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -26,21 +26,28 @@ CONDITION: Final = "project_fence"
 
 
 class BootFence(msgspec.Struct, frozen=True):
-    """The subnets to fence in the next boot, by engine: those that have one of several copies of a service."""
+    """The subnets to fence in the next boot, by engine.
+
+    Args:
+        subnets: those that have one of several copies of a service.
+        precautions: those that have the only known copy of a service in a shared project.
+    """
 
     subnets: dict[str, tuple[str, ...]] = {}
     boot: str = ""
+    precautions: dict[str, tuple[str, ...]] = {}
 
 
-def close_after_boot(directory: Path, boot: str) -> None:
+def close_after_boot(directory: Path, boot: str, *, with_precautions: bool = True) -> None:
     """Fence the saved subnets if the host has booted. The engine restarts its containers before it lists them."""
     saved = StateFile(directory / FILE, BootFence()).value
-    subnets = sorted({subnet for each in saved.subnets.values() for subnet in each})
-    if subnets and saved.boot != boot:
-        try:
-            control.set_fence(Fence(tuple(subnets)))
-        except OSError as error:
-            logger.warning("cannot fence the copies of services after the boot: %s", error)
+    if saved == BootFence() or saved.boot == boot:
+        return
+    by_engine = [*saved.subnets.values(), *(saved.precautions.values() if with_precautions else ())]
+    try:
+        control.set_fence(Fence(tuple(sorted(set(itertools.chain.from_iterable(by_engine))))))
+    except OSError as error:
+        logger.warning("cannot fence the copies of services after the boot: %s", error)
 
 
 class Fences:
@@ -65,7 +72,7 @@ class Fences:
         self.is_current = False
         listed = {engine.inventory.engine.url: engine.all_containers() for engine in engines if engine.is_complete}
         unlisted = {engine.inventory.engine.url for engine in engines} - listed.keys()
-        if not unlisted.isdisjoint(self.saved.value.subnets):
+        if not unlisted.isdisjoint([*self.saved.value.subnets, *self.saved.value.precautions]):
             return  # the installed fence is all that is known about that engine
         if (listed, roles, state) != self._inputs:
             self._inputs = (listed, roles, state)
@@ -83,11 +90,15 @@ class Fences:
             self.is_current = not unlisted
 
     def _save(self, listed: Mapping[str, Sequence[Inspected]], roles: HostRoles, state: HostState) -> None:
-        at_boot = {}
-        for url, containers in listed.items():
-            if subnets := subnets_of([each for each in containers if roles.is_copy(each.container.labels)], state):
-                at_boot[url] = subnets
-        self.saved.set(BootFence(at_boot, self._boot) if at_boot else BootFence())
+        def subnets_where(test: Callable[[Mapping[str, str]], bool]) -> dict[str, tuple[str, ...]]:
+            found = {}
+            for url, containers in listed.items():
+                if subnets := subnets_of([each for each in containers if test(each.container.labels)], state):
+                    found[url] = subnets
+            return found
+
+        subnets, precautions = subnets_where(roles.is_copy), subnets_where(roles.may_get_copy)
+        self.saved.set(BootFence(subnets, self._boot, precautions) if subnets or precautions else BootFence())
 
     def conditions(self) -> Iterator[Condition]:
         """Yield what keeps the fence from its job."""

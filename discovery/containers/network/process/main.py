@@ -42,7 +42,7 @@ from discovery.containers.network.kernel.rules import ALLOWED_MARK
 from discovery.containers.network.model import installation, ledger, sources
 from discovery.containers.network.model.host import HostState
 from discovery.containers.network.model.plan import KernelPlan, Tunnel, plan_tunnel
-from discovery.containers.network.process import calls, fences, stand_in
+from discovery.containers.network.process import calls, fences, project_roles, stand_in
 from discovery.containers.network.process.cluster_addresses import ClusterAddresses
 from discovery.containers.network.process.engines import LocalEngine
 from discovery.containers.network.process.membership import OverlayMembership
@@ -61,6 +61,7 @@ LEDGER_FILE: Final = "ledger.json"
 CHECK_INTERVAL_S: Final = 2.0
 RETRY_S: Final = 1.0
 ENGINE_WAIT_S: Final = 15.0
+DAEMON_WAIT_S: Final = 30.0
 FAILING_S_MAX: Final = 5.0  # a command may fail while a firewall reloads
 DROPS_REPORTED_S: Final = 60.0
 _STOP_SIGNALS: Final = frozenset({signal.SIGTERM, signal.SIGINT})
@@ -321,6 +322,7 @@ class Overlay:
             services_revision=installed.revision,
             silent_peers=tuple(peer.name for peer in self._probes.silent_peers),
             group_addresses=planned.group_addresses,
+            taken=self.roles().served_alone,
         )
 
     def _facts(
@@ -435,6 +437,7 @@ def run(directory: Path) -> bool:
     """Run until a signal, or until the settings change. Return whether to start again, as after SIGHUP."""
     logger.info("container process started", extra={"version": __version__})
     fences.close_after_boot(directory, boot_id())
+    project_roles.accept_takeover(directory, boot_id())
     Notifier().ready("running")  # the engines start only now
     with process.signal_pipe((*_STOP_SIGNALS, signal.SIGHUP)) as signals:
         asyncio.run(serve(directory, signals))
@@ -458,4 +461,12 @@ async def serve(directory: Path, signals: socket.socket) -> None:
         stop.set()
 
     loop.add_reader(signals, on_signal)
-    await tracker.serve(directory, stop, partial(Overlay, directory))
+    # A mere precaution must not keep neighbors apart for as long as the daemon fails to start.
+    lift = partial(fences.close_after_boot, directory, boot_id(), with_precautions=False)
+    without_daemon = loop.call_later(DAEMON_WAIT_S, lift)
+
+    def make_network(daemon: Daemon, options: Options, sink: ClaimSink, tasks: TrackerTasks) -> Overlay:
+        without_daemon.cancel()
+        return Overlay(directory, daemon, options, sink, tasks)
+
+    await tracker.serve(directory, stop, make_network)

@@ -1,25 +1,48 @@
 """Follow this host's roles in the Compose projects, and ask the cluster for those of its new containers."""
 
 import asyncio
+import logging
+import time
 from collections.abc import Callable, Collection, Iterator, Mapping
+from pathlib import Path
 from typing import Final
 
 import msgspec
 from msgspec.structs import replace
 
 from discovery.base import limits
-from discovery.base.conditions import Condition
+from discovery.base.conditions import AWAITS_ROLE, Condition
 from discovery.base.system.saved_copy import SavedCopy
+from discovery.base.system.state_file import StateFile
 from discovery.base.system.tasks import wait_for_event
 from discovery.base.text import brief
 from discovery.base.traffic.roles import RoleRequest, Roles
 from discovery.client.async_http import AsyncClient
 from discovery.client.protocol import Unreachable, path
+from discovery.containers.model import overlay_files
 from discovery.containers.model.host_roles import HostRoles
 
+logger: Final = logging.getLogger(__name__)
+
 RETRY_S: Final = 1.0
+LEADER_WAIT_S: Final = 10.0  # after a boot; then the services without a known second copy are served
 TIMEOUT_S: Final = 2.5  # a new container's first lookup waits for 3 s
 CONDITION: Final = "project_roles"
+
+
+def accept_takeover(directory: Path, boot: str) -> None:
+    """Move the request of ``service promote --local`` into the saved roles. Call this before those are loaded."""
+    request = StateFile(directory / overlay_files.TAKEOVER, "")
+    if not request.value:
+        return
+    roles = StateFile(directory / overlay_files.ROLES, HostRoles())
+    try:
+        roles.save(roles.value.in_boot(boot).taking(request.value))  # first, because the cluster must hear of it
+        request.path.unlink(missing_ok=True)
+    except OSError as error:
+        logger.error("cannot save the promotion of %s on this host: %s", request.value, error)
+    else:
+        logger.warning("serving %s without the cluster, as an operator has requested", request.value)
 
 
 class ProjectRoles:
@@ -38,6 +61,7 @@ class ProjectRoles:
         self._wanted: set[RoleRequest] = set()
         self._sent: set[RoleRequest] = set()  # those of them that have had a response, or have failed
         self._without_primary: list[str] = []
+        self._started_s = time.monotonic()
         self._error = ""
         self._woken = asyncio.Event()
 
@@ -70,11 +94,18 @@ class ProjectRoles:
     def conditions(self) -> Iterator[Condition]:
         """Yield the services that wait for the cluster."""
         yield from self.saved.conditions
-        names = sorted({*self.saved.value.doubted, *(f"{each.namespace}/{each.service}" for each in self._sent)})
+        roles = self.saved.value
+        if roles.doubted and self._error:
+            yield _awaits_role([_dotted(name) for name in roles.doubted])
+        if roles.served_alone:
+            what = f"serves {brief(map(_dotted, roles.served_alone))} without the cluster, after `promote --local`"
+            remedy = "keep the other copies down, and bring the cluster back; it may then ask you to choose a copy"
+            yield Condition(CONDITION, what, remedy)
+        names = sorted(f"{each.namespace}/{each.service}" for each in self._sent)
         what = f"does not serve {brief(names)} until the cluster has said which host is active"
         if names and self._error:
             yield Condition(CONDITION, f"{what}: {self._error}", "restore its contact with a cluster that has a leader")
-        elif self._sent:
+        elif names:
             remedy = "its token does not cover that project: join it again with one that does (docs/security.md)"
             yield Condition(CONDITION, what, remedy)
         if self._without_primary:
@@ -86,7 +117,7 @@ class ProjectRoles:
         """Send the requests until canceled."""
         while True:
             self._woken.clear()
-            if self._wanted or self._has_new_history or self.saved.value.doubted:
+            if self._wanted or self._has_new_history or self.saved.value != self.saved.value.confirmed():
                 await self._ask()
             await wait_for_event(self._woken, RETRY_S if self._error else None)
 
@@ -95,6 +126,8 @@ class ProjectRoles:
         known = self.saved.value.cluster
         saved = known if self._has_new_history else None
         body = msgspec.to_builtins({"requests": requests, "saved": saved})
+        if self.saved.value.taken:  # nodes of the previous release refuse the field
+            body["taken"] = self.saved.value.taken
         try:
             target = path("agents", self.saved.value.host, "roles")
             response = await self._client.send("PUT", target, body=body, timeout_s=TIMEOUT_S)
@@ -103,6 +136,8 @@ class ProjectRoles:
             current = msgspec.convert(response.value, Roles)
         except Unreachable as error:
             self._error = str(error)
+            if time.monotonic() - self._started_s > LEADER_WAIT_S:
+                self.saved.set(replace(self.saved.value, unverified=()))
         else:
             self._error = ""
             if saved is None and known.projects and current.history != known.history:
@@ -111,7 +146,7 @@ class ProjectRoles:
             self._has_new_history &= saved is None
             if current.history != self.saved.value.cluster.history or current.revision >= self._revision:
                 self._adopt(current)
-            self.saved.set(replace(self.saved.value, doubted=()))
+            self.saved.set(self.saved.value.confirmed())
         roles = self.saved.value
         self._sent = {
             each for each in self._wanted.intersection(requests) if roles.cluster.would_change(roles.host, each)
@@ -121,6 +156,22 @@ class ProjectRoles:
     def _adopt(self, cluster: Roles) -> None:
         self._revision = cluster.revision
         known = self.saved.value.cluster
+        if known.has_disputes:  # the level never falls, but an edge that starts alone does not know it
+            cluster = replace(cluster, has_disputes=True)
         if replace(cluster, revision=known.revision) != known:  # most revisions are about something else
             self.saved.set(replace(self.saved.value, cluster=cluster))
             self._on_change()
+
+
+def _dotted(name: str) -> str:
+    namespace, _, service = name.partition("/")
+    return f"{service}.{namespace}"
+
+
+def _awaits_role(names: list[str]) -> Condition:
+    what = f"has reached no leader since its boot, so it does not serve {brief(names)}, which may have moved meanwhile"
+    remedy = (
+        "start more nodes, or restore this host's contact with them, so that a leader confirms its role. If the other "
+        f"copies are down and this one has the data, run `discovery service promote {names[0]} --local` here as root"
+    )
+    return Condition(AWAITS_ROLE, what, remedy)

@@ -70,7 +70,7 @@ async def test_no_host_is_active_between_the_steps(fleet):
     assert fleet.history == ["h1", "h1>h2", "h2"]
 
 
-@pytest.mark.parametrize("before", ["h1", "h1>h3", "*", None])
+@pytest.mark.parametrize("before", ["h1", "h1>h3", "h1|h2", "*", None])
 async def test_promotion_is_undone_without_a_report(fleet, before):
     fleet.store(before)
     fleet.stuck = {"h1"}
@@ -120,10 +120,11 @@ async def test_two_promotions_at_once_leave_the_host_of_one_that_has_succeeded(f
     assert fleet.active_host in [each.json["active_host"] for each in responses if each.status == 200]
 
 
-async def test_client_cannot_write_a_handover(fleet):
+@pytest.mark.parametrize("value", ["h3>h2", "h2|h3"])
+async def test_client_cannot_write_a_handover_or_a_dispute(fleet, value):
     fleet.store("h1")
 
-    assert (await fleet.promote("h3>h2")).status == 400
+    assert (await fleet.promote(value)).status == 400
 
 
 async def test_leader_finishes_or_undoes_what_a_request_has_left(fleet):

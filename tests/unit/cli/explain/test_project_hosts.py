@@ -424,6 +424,28 @@ async def test_edge_brings_back_a_promotion_outside_the_projects(site):
     assert served(site) == ["h2"]
 
 
+async def report_takeover(site, agent):
+    response = await site.client.request("PUT", f"/api/v1/agents/{agent}/roles", {"taken": ["shop/db"]})
+    return msgspec.convert(response.json, Roles).of_service(agent, "shop", "db")
+
+
+async def test_takeover_by_the_active_host_changes_nothing(two_databases):
+    assert await report_takeover(two_databases, "h1") == "active"
+    assert served(two_databases) == ["h1"]
+
+
+async def test_takeover_by_another_host_stops_both_copies_until_a_promotion(two_databases):
+    assert await report_takeover(two_databases, "h2") == "inactive"
+    assert await report_takeover(two_databases, "h1") == "inactive"
+    assert (await ask(two_databases, "h1", "db", is_replicated=True)).active_hosts["shop/db"] == "h1|h2"
+    assert served(two_databases) == []
+
+    [problem] = await about_shop(two_databases)
+    await two_databases.text(*command_in(problem, "promote")[:-1], "h2")
+
+    assert served(two_databases) == ["h2"]
+
+
 async def test_share_gives_a_standby_no_service_unasked(shop):
     await ask(shop, "h2", "db")
     await shop.add([with_services(2, "db")], copy("db", 2, priority=1))

@@ -78,13 +78,32 @@ def test_every_project_spans_hosts_until_the_upgrade_has_ended():
     assert roles.request_for(labels("db.shop")) is None
 
 
-def test_only_a_service_with_a_second_copy_waits_after_a_boot():
+def test_only_a_service_that_can_have_moved_waits_after_a_boot():
     assert ROLES.in_boot("first").of(labels("queue.shop")) == "active"
 
     booted = ROLES.in_boot("second").in_boot("second")
 
-    assert booted.of(labels("queue.shop")) == "waiting"
-    assert {booted.of(labels(name)) for name in ("cache.shop", "web.shop", "db.mine")} == {"active"}
+    assert {booted.of(labels(name)) for name in ("queue.shop", "cache.shop")} == {"waiting"}
+    assert {booted.of(labels(name)) for name in ("web.shop", "db.mine")} == {"active"}
+
+
+def test_only_a_service_with_a_known_copy_waits_for_longer():
+    alone = replace(ROLES.in_boot("second"), unverified=())
+
+    assert alone.of(labels("queue.shop")) == "waiting"
+    assert alone.of(labels("cache.shop")) == "active"
+
+
+@pytest.mark.parametrize(("service", "afterwards"), [("queue", "active"), ("db", "inactive"), ("new", "waiting")])
+def test_taken_service_is_served_until_the_next_boot_or_the_cluster_returns(service, afterwards):
+    copy = labels(f"{service}.shop")
+
+    taken = ROLES.in_boot("second").taking(f"shop/{service}")
+
+    assert taken.of(copy) == "active"
+    assert taken.in_boot("third").of(copy) == "waiting"
+    assert taken.in_boot("third").taken == (f"shop/{service}",)
+    assert taken.confirmed().of(copy) == afterwards
 
 
 def test_project_that_is_apart_reports_no_names():
