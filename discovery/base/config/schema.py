@@ -26,6 +26,7 @@ CLUSTER: Final = "Cluster"
 EDGE: Final = "Edge"
 HTTP: Final = "HTTP API"
 DNS: Final = "DNS"
+CACHING: Final = "DNS caching and staleness"
 RATE_LIMIT: Final = "DNS rate limit"
 NAMES: Final = "DNS extra zones and static records"
 FORWARDING: Final = "DNS forwarding"
@@ -40,6 +41,7 @@ GROUPS: Final = (
     EDGE,
     HTTP,
     DNS,
+    CACHING,
     RATE_LIMIT,
     NAMES,
     FORWARDING,
@@ -166,12 +168,12 @@ OPTIONS: Final[tuple[Option, ...]] = (
            default_note="2, or 1 at an edge or with fewer than 2 CPUs"),
     Option("dns.linger", "integer", DNS, "TIME",
            "Keep answering queries for this long after SIGTERM, while a load balancer notices that HTTP has stopped"),
-    Option("dns.max_stale", "integer", DNS, "TIME",
+    Option("dns.max_stale", "integer", CACHING, "TIME",
            "Respond with SERVFAIL once this host has been cut off for this long, so that resolvers ask their next "
            "server; 0 keeps answering"),
-    Option("dns.ttl", "integer", DNS, "TIME",
+    Option("dns.ttl", "integer", CACHING, "TIME",
            "Maximum TTL of a service, and TTL of other records, such as 5 (seconds) or 1m"),
-    Option("dns.service_ttl", "integer", DNS, "TIME", "TTL of a service that sets none, up to --dns-ttl"),
+    Option("dns.service_ttl", "integer", CACHING, "TIME", "TTL of a service that sets none, up to --dns-ttl"),
     Option("dns.udp_max", "integer", DNS, "BYTES",
            f"Maximum size of a UDP response; 0 means {limits.DNS_UDP_BYTES_MAX} for loopback clients and "
            f"{limits.DNS_UDP_BYTES_DEFAULT} for others"),

@@ -344,7 +344,11 @@ def _restored_tokens(client: Client, node: str) -> list[str]:
     return [name for name in names if name != host_tokens.of_node(node)]
 
 
-@click.command(cls=Command, epilog=JOIN_EPILOG, option_sections={**CONTAINER_SECTION, **CONNECTION_SECTION})
+@click.command(
+    cls=Command,
+    epilog=JOIN_EPILOG,
+    option_sections={"Membership": ("--edge", "--ephemeral", "--replace"), **CONTAINER_SECTION, **CONNECTION_SECTION},
+)
 @click.argument("token", required=False)
 @click.option("--edge", is_flag=True, help="Join as an edge, which does not vote")
 @click.option(
