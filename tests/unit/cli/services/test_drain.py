@@ -29,7 +29,8 @@ def registry():
     registry.enable_agents()
     registry.level = registry.apply_level = feature_levels.LEVEL
     calls = SimpleNamespace(gather=mock.AsyncMock(return_value={}))
-    registry.agents = SimpleNamespace(calls=calls, claims=None, lags=mock.AsyncMock(return_value={}))
+    lags = mock.AsyncMock(return_value={})
+    registry.agents = SimpleNamespace(calls=calls, claims=None, lags=lags, refusals=mock.Mock())
     return registry
 
 

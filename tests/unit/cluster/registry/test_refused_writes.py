@@ -30,6 +30,7 @@ from harness.waiting import until
 
 SERVICE = "/api/v1/namespaces/default/services/web"
 INSTANCE = f"{SERVICE}/instances/i1"
+REFUSAL = dict.fromkeys(("namespace", "service", "id", "client", "field", "detail"), "a") | {"status": 400}
 CHECK = {"CheckID": "c1", "TTL": "1h", "Status": "passing", "Notes": "n"}
 FIELDS = {"ID": "w1", "Address": "10.0.0.7", "Port": 80, "Tags": ["v1"], "Meta": {"a": "b"}}
 NODE = {"Node": "host", "Address": "10.0.0.9", "NodeMeta": {"a": "b"}}
@@ -105,6 +106,7 @@ REQUESTS = [
     ("POST", "/api/v1/agents/e1/corrections", {"action": "remove", "name": ["service", "web"], "history": "h1"}),
     ("POST", "/api/v1/agents/e1/calls", {"run": "a", "since": 0, "sequence": 0}),
     ("POST", "/api/v1/traefik", {"containers": []}),
+    ("POST", "/api/v1/agents/e1/refusals", REFUSAL),
     ("POST", "/api/v1/agents/e1/ports", {"ports": []}),
     ("POST", "/api/v1/agents/e1/vouchers", None),
     ("PUT", "/api/v1/agents/e1/overlay", {"range": "10.210.0.0/16"}),
