@@ -31,6 +31,7 @@ from discovery.api.http import problem
 from discovery.api.http.body import read_body, stream_body
 from discovery.api.http.problem import TEXT
 from discovery.api.http.server import connection_of
+from discovery.api.request import senders
 from discovery.api.request.blocking import check_open
 from discovery.api.request.context import REVISION, VISIBLE, Call
 from discovery.api.request.facts import Fact
@@ -337,7 +338,7 @@ class Forwarder:
         if record is None or holder not in (0, record.lease) or not (lease := call.store.brief_lease(record.lease)):
             return None
         registrant = record.registrant
-        if not holder and registrant is not None and (registrant.has_rivals or registrant.doubt):
+        if not holder and registrant and registrant.is_disputed and registrant.source != senders.source_of(call):
             return None  # the node must see who sends it
         # With the lease, the node confirms that the TTL in this edge's copy is that of the instance.
         if not lease.ttl_ms or await self._heartbeats.submit(credentials, (*names, lease_text(lease.id))) is None:

@@ -32,7 +32,8 @@ def is_refusal(error: RegistryError) -> bool:
     """Return whether a request failed for a reason that a retry does not cure."""
     is_quota = isinstance(error, Overloaded) and bool(error.errors)  # a full queue names no field
     is_answer = error.status in (404, 412)  # to a question that the client has asked
-    return is_quota or (error.status < 500 and not is_answer)
+    is_replaced = isinstance(error, HolderConflict)  # as in any rolling restart; it is listed as a rival
+    return is_quota or (error.status < 500 and not (is_answer or is_replaced))
 
 
 def field_of(error: RegistryError) -> str:
@@ -46,8 +47,6 @@ def field_of(error: RegistryError) -> str:
             return "Host"
         case Unauthorized() | Forbidden():
             return "token"
-        case HolderConflict():
-            return "id"
         case Conflict():
             return "service"
     return "body"

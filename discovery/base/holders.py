@@ -43,11 +43,13 @@ class Holders(NamedTuple):
         registrant = self.record.registrant or UNKNOWN
         if sender.stamp and sender.stamp == registrant.stamp:
             return None
-        for rival in self.rivals:
-            if (lease and lease == rival.lease) or (sender.stamp and sender.stamp == rival.stamp):
-                return rival
         # If two processes share a source, only a lease or a timestamp tells them apart.
         is_shared = sender.source == registrant.source
+        for rival in self.rivals:
+            # Another source's timestamp from the holder's source shows one client whose source varies.
+            has_its_stamp = 0 != sender.stamp == rival.stamp and not (is_shared and rival.source != sender.source)
+            if has_its_stamp or 0 != lease == rival.lease:
+                return rival
         if is_shared and not lease and not 0 < sender.stamp < registrant.stamp:
             return None
         return next((rival for rival in reversed(self.rivals) if rival.source == sender.source != ""), None)
@@ -157,27 +159,44 @@ def after_registration(
     old: InstanceRecord | None, rivals: tuple[Rival, ...], command: Register, sender: Sender, now_ms: int
 ) -> tuple[Registrant, tuple[Rival, ...]]:
     """Return the registrant and the rivals of an instance after an accepted registration."""
-    has_successor = old is not None and is_successor(old, command, sender)
-    if not rivals and not has_successor:  # the usual case
-        return Registrant(sender.source, sender.stamp), ()
+    spec = command.instance
+    previous = None if old is None else old.registrant
+    if old is None or previous is None:
+        rivals = rivals and _without_sender(rivals, command, sender, now_ms)
+        return Registrant(sender.source, sender.stamp, bool(rivals)), rivals
 
-    own_entry = next((rival for rival in rivals if _is_rival(rival, sender, command.instance)), None)
-    others = (rival for rival in rivals if rival is not own_entry)
-    rivals = tuple(rival for rival in others if not (rival.has_left and has_lapsed(rival, 0, now_ms)))
-    is_restored = False
-    if old is not None and old.registrant is not None and has_successor:
-        replaced = as_rival(old, now_ms)
-        if own_entry is not None and not (own_entry.has_left or sender.is_new or has_lapsed(own_entry, 0, now_ms)):
-            replaced = replace(replaced, since_ms=own_entry.since_ms)  # the two take the ID from each other
-        rivals = with_rival(rivals, replaced)
-        is_restored = bool(old.registrant.doubt)  # the backup may lack further processes
-    return Registrant(sender.source, sender.stamp, bool(rivals), "restored" if is_restored else ""), rivals
+    if not is_successor(old, command, sender):
+        if sender.source == previous.source:
+            return Registrant(sender.source, sender.stamp, bool(rivals)), rivals
+        rivals = tuple(rival for rival in rivals if rival.source != sender.source)
+        # An operator may repeat the registration of a service, whose own requests must still be recognized.
+        is_by_other = is_own_address(previous.source, spec) and not is_own_address(sender.source, spec)
+        return Registrant(previous.source if is_by_other else sender.source, sender.stamp, bool(rivals)), rivals
+
+    replaced = as_rival(old, now_ms)
+    own_entry = next((rival for rival in rivals if _is_rival(rival, sender, spec)), None)
+    if own_entry is not None and not (own_entry.has_left or sender.is_new or has_lapsed(own_entry, 0, now_ms)):
+        replaced = replace(replaced, since_ms=own_entry.since_ms)  # the two take the ID from each other
+    rivals = with_rival(_without_sender(rivals, command, sender, now_ms), replaced)
+    # A backup may lack further processes, so its doubt passes on.
+    return Registrant(sender.source, sender.stamp, bool(rivals), "restored" if previous.doubt else ""), rivals
 
 
-def is_own_address(sender: Sender, spec: Instance) -> bool:
-    """Return whether a client registers itself, and so is no registrar."""
-    address, _, _ = sender.source.partition(" ")
-    return address in spec.addresses
+def _without_sender(rivals: tuple[Rival, ...], command: Register, sender: Sender, now_ms: int) -> tuple[Rival, ...]:
+    """Drop the rivals that may be the registering process itself, and those that have left long ago."""
+    spec = command.instance
+    is_other_run = sender.is_new or bool(command.join or sender.stamp)
+    kept = []
+    for rival in rivals:
+        is_sender = _is_rival(rival, sender, spec) or not (is_other_run or has_moved(rival, spec))
+        if not is_sender and not (rival.has_left and has_lapsed(rival, 0, now_ms)):
+            kept.append(rival)
+    return tuple(kept)
+
+
+def is_own_address(source: str, spec: Instance) -> bool:
+    """Return whether the client at a source registers itself or its host, and so is no registrar."""
+    return any(word in spec.addresses for word in source.split())
 
 
 def as_rival(record: InstanceRecord, now_ms: int, *, has_left: bool = False) -> Rival:

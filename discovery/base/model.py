@@ -324,6 +324,11 @@ class Registrant(msgspec.Struct, frozen=True, gc=False, array_like=True):
     has_rivals: bool = False
     doubt: Literal["", "restored", "outdated"] = ""
 
+    @property
+    def is_disputed(self) -> bool:
+        """Whether it matters who sends a request for the instance."""
+        return self.has_rivals or bool(self.doubt)
+
 
 class Rival(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """A process that has claimed an instance ID, and does not hold it.

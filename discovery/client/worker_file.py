@@ -267,10 +267,8 @@ def will_replace_worker(ports: Collection[int], youngest_start_s: float) -> bool
         if not listeners:
             return False
         is_exiting = remaining_s() is not None or not threading.main_thread().is_alive()
-        if not is_exiting and listeners & proc_sockets.held_by(
-            "self"
-        ):  # the application has only closed its registration
-            return False
+        if not is_exiting and listeners & proc_sockets.held_by("self"):
+            return False  # the application has only closed its registration
         try:
             is_master = os.path.samefile(f"/proc/{parent}/exe", "/proc/self/exe")
             return is_master and bool(listeners & proc_sockets.held_by(parent))

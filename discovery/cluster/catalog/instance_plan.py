@@ -145,10 +145,18 @@ class InstancePlan:
             spec = spec if stored is None else placement.keep(spec, stored.spec, same_client=True)
         sender = self.senders.get(location)
         is_changed = stored is None or replace(stored.spec, status=status) != spec
-        ends_doubt = sender is not None and stored is not None and stored.registrant and stored.registrant.doubt
-        if stored is None or is_changed or ends_doubt or (stored.lease and location in self.specs):
+        settles_holder = sender is not None and stored is not None and _is_disputed(stored, sender)
+        if stored is None or is_changed or settles_holder or (stored.lease and location in self.specs):
             return Register(spec, True, ttl_ms=None, ttl_given=True, join=0, holder=0, new_lease=0, sender=sender)
         return None if stored.spec.status == status else SetStatus(catalog_names.NAMESPACE, *location, status)
+
+
+def _is_disputed(record: InstanceRecord, sender: Sender) -> bool:
+    """Return whether the store may refuse a client's reports until it sees its registration, even an unchanged one."""
+    registrant = record.registrant
+    if registrant is None:
+        return False
+    return bool(registrant.doubt) or (registrant.has_rivals and registrant.source != sender.source)
 
 
 # Addresses, host and locality

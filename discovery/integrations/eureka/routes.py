@@ -174,15 +174,26 @@ async def cancel(call: Call) -> web.StreamResponse:
 async def override(call: Call) -> web.StreamResponse:
     """Set the status as an operator: ``UP`` ends a drain, and any other status starts one."""
     is_up = mapping.status_name("value", _query(call).get("value", "")) == "UP"
-    if is_up and withholding((await _current(call)).spec):
+    if is_up and withholding((await _held(call)).spec):
         return await _end_drain(call)
-    sender = senders.sender_of(call, mapping.timestamp_ms(_query(call).get("lastDirtyTimestamp")))
-    return await _set_status(call, SetStatus(*_location(call), "ready" if is_up else "draining", sender=sender))
+    return await _set_status(call, SetStatus(*_location(call), "ready" if is_up else "draining", sender=_sender(call)))
+
+
+def _sender(call: Call) -> Sender:
+    return senders.sender_of(call, mapping.timestamp_ms(_query(call).get("lastDirtyTimestamp")))
+
+
+async def _held(call: Call) -> InstanceRecord:
+    """Return the instance whose override is to end. Raises HolderConflict for a process that it has replaced."""
+    record = await _current(call)
+    if call.store.holders(record).is_replaced(_sender(call), senders.now_ms()):
+        raise HolderConflict(senders.REPLACED_NOTE)
+    return record
 
 
 async def end_override(call: Call) -> web.StreamResponse:
     """Return to the status that the instance's own client has reported."""
-    record = await _current(call)
+    record = await _held(call)
     if withholding(record.spec):
         return await _end_drain(call)
     meta = dict(record.spec.meta)

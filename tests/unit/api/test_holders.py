@@ -309,6 +309,45 @@ async def test_client_whose_source_varies_keeps_its_instance(client, registry, k
 
 
 @each_api
+@pytest.mark.parametrize("event", ["expiry", "deregistration"])
+async def test_client_that_returns_from_another_source_is_not_its_own_rival(client, registry, kind, event):
+    process = await started(kind, client, OLD)
+    await (registry.tick(TTL_S * 1000) if event == "expiry" else process.deregister())
+    process.client = client.remote(NEW)
+    await process.start()
+    process.client = client.remote(OLD)
+    for _ in range(2 * TTL_S):
+        await registry.tick()
+        assert await process.beat() == 200
+        assert registry.answers() == [f"{OLD}:8080"]
+
+
+@each_api
+async def test_client_that_changed_its_port_from_another_source_recovers(client, registry, kind):
+    process = await started(kind, client, THIRD)
+    process.client, process.port = client.remote(NEW), 9090
+    await process.start()
+    process.client = client.remote(THIRD)
+    await run_for(registry, 3 * TTL_S, process)
+    assert registry.answers() == [f"{THIRD}:9090"]
+
+
+@each_api
+async def test_repetition_by_an_operator_does_not_hide_the_holder(client, registry, kind):
+    old = await started(kind, client, OLD)
+    await kind(client.remote(THIRD), OLD).start()
+    await started(kind, client, NEW)
+    await old.deregister()
+    assert registry.answers() == [f"{NEW}:8080"]
+
+
+async def test_each_announced_process_replaces_the_one_before(client):
+    for source in (OLD, NEW, THIRD):
+        await client.remote(source).request("PUT", PATH, {"address": "10.9.9.9", "ttl": None}, NEW_PROCESS)
+    assert (await client.remote(NEW).request("DELETE", PATH)).status == 409
+
+
+@each_api
 async def test_registrar_on_another_host_moves_and_removes_its_instance(client, registry, kind):
     for address in (OLD, NEW):
         process = kind(client.remote(THIRD), address)

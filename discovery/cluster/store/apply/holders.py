@@ -57,7 +57,7 @@ def take_over(
     names = names_of(command.instance)
     before = table.of(names)
     registrant, rivals = holders.after_registration(old, before, command, sender, ctx.wall_ms)
-    if old is None and table.is_incomplete(ctx.wall_ms) and holders.is_own_address(sender, command.instance):
+    if old is None and table.is_incomplete(ctx.wall_ms) and holders.is_own_address(sender.source, command.instance):
         registrant = replace(registrant, doubt="restored")  # a process that nobody remembers may have had the ID
     if rivals != before:
         table.put(names, rivals)
@@ -69,13 +69,18 @@ def confirm(ctx: ApplyContext, record: InstanceRecord, registrant: Registrant | 
     old = record.registrant
     if registrant is None or registrant is old:
         return record
-    if old is not None and (old.doubt, old.has_rivals) != (registrant.doubt, registrant.has_rivals):
+    if old is not None and _as_on_edges(old) != _as_on_edges(registrant):
         return ctx.publish(replace(record, registrant=registrant))
     if old is None or old.stamp != registrant.stamp:
         # Some clients get a new timestamp after every failed heartbeat. No reader sees it, so it wakes no watcher.
         record = replace(record, registrant=registrant)
         ctx.tables.catalog.amend_instance(record)
     return record
+
+
+def _as_on_edges(registrant: Registrant) -> object:
+    """Return what an edge acts on. The source matters only while there are rivals."""
+    return registrant.doubt, registrant.has_rivals, registrant.source if registrant.has_rivals else ""
 
 
 def note_rival(ctx: ApplyContext, command: NoteRival) -> Result:

@@ -37,7 +37,7 @@ def _disputed(catalog: CatalogPlan, label: str, instance: str) -> Holders | None
     """Return the holders of an instance, unless it does not matter who asks. The read guards the plan."""
     record = catalog.plan.instance(label, instance) if label else None
     registrant = None if record is None else record.registrant
-    if record is None or registrant is None or not (registrant.has_rivals or registrant.doubt):
+    if record is None or registrant is None or not registrant.is_disputed:
         return None
     return catalog.plan.store.holders(record)
 

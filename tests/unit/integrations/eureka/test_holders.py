@@ -2,7 +2,7 @@
 
 import pytest
 
-from harness.api.processes import TTL_S, EurekaProcess
+from harness.api.processes import ID, TTL_S, EurekaProcess
 from tests.unit.api.test_holders import NEW, OLD, registry, run_for, started
 
 __all__ = ["registry"]
@@ -71,4 +71,26 @@ async def test_refused_successor_does_not_keep_a_dead_process_in_dns(client, reg
     for _ in range(TTL_S):
         await new.renew()
         await registry.tick()
+    assert registry.answers() == []
+
+
+async def test_client_whose_source_varies_reports_its_failure(client, registry):
+    process = await started(EurekaProcess, client, OLD)
+    process.client = client.remote(NEW)
+    await process.start()
+    process.client = client.remote(OLD)
+    await process.withdraw()
+    process.client = client.remote(NEW)
+    await process.beat()
+    assert registry.answers() == []
+
+
+@pytest.mark.parametrize(("method", "query"), [("PUT", "value=UP&"), ("DELETE", "")])
+async def test_replaced_process_ends_no_drain_of_its_successor(client, registry, method, query):
+    old = await started(EurekaProcess, client, OLD)
+    await started(EurekaProcess, client, NEW)
+    path = f"/eureka/apps/WEB/{ID}/status"
+    await client.request("PUT", f"{path}?value=OUT_OF_SERVICE")
+    response = await old.client.request(method, f"{path}?{query}lastDirtyTimestamp={old.stamp}")
+    assert response.status == 409
     assert registry.answers() == []

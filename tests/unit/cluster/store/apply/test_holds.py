@@ -14,6 +14,7 @@ from discovery.base.command import (
     PutToken,
     ReportChecks,
     Revoke,
+    Sender,
     SetHold,
     SetHostMaintenance,
     SetStatus,
@@ -78,6 +79,15 @@ def move_container(log):
     register(log, holder=lease, status="ready", addresses=("10.9.9.9",))
 
 
+def announce(log):
+    register(log, sender=Sender("10.0.0.7", is_new=True))
+
+
+def repeat(log):
+    register(log, status="ready", sender=Sender("10.0.0.7"))
+    repeat_permanent(log)
+
+
 def repeat_permanent(log):
     register(log, ttl_ms=None)
     register(log, ttl_ms=None, status="ready")
@@ -117,9 +127,8 @@ EVENTS = {
     "A running container changes its address": move_container,
     "The process stops and deregisters, and starts again": restart,
     "The lease expires, and a new process registers, as after a reboot": reboot,
-    "A new process replaces the registration and gives a status": lambda log: register(log, status="ready"),
-    "A new process replaces the registration and gives no status": register,
-    "A registration without a lease is repeated, with any status": repeat_permanent,
+    "A [new process](#the-same-process) replaces the registration": announce,
+    "A registration is repeated, with any status": repeat,
     "The instance returns after seven days": return_late,
     "The instance restarts on another host": lambda log: restart(log, host="e2"),
     NEIGHBOR: lambda log: register(log, "web-1"),
