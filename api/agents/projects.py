@@ -1,7 +1,8 @@
 """Handlers that list the Compose projects, share and release them, and give a host its roles in them."""
 
+import asyncio
 import contextlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Final
 
@@ -134,9 +135,7 @@ async def request_roles(call: Call) -> web.StreamResponse:
         if may_register(namespace):
             await _apply(call, partial(_record_takeover, call, host, namespace, service))
     await call.registry.barrier()  # the agent takes the response for current
-    for request in fields.get("requests", ()):
-        if may_register(request.namespace):
-            await _apply(call, partial(Projects.grant, host=host, request=request))
+    await _grant(call, host, [request for request in fields.get("requests", ()) if may_register(request.namespace)])
     return call.json_response(_projects(call).roles(host, call.registry.level), ALREADY_VISIBLE)
 
 
@@ -172,6 +171,21 @@ def _as_choice(call: Call, namespace: str, plan: Plan) -> Plan:
     """Return an operator's plan, after the command that keeps a host's memory from undoing it."""
     services = [command.service.name for command in plan if isinstance(command, SetService)]
     return [*remembered_hosts.note_choice(call.store, call.registry.level, namespace, services), *plan]
+
+
+async def _grant(call: Call, host: str, wanted: Sequence[RoleRequest]) -> None:
+    """Write the projects together, and then their services, because every host computes its roles after a change.
+
+    Commands that are proposed at the same time share an entry of the log, and reach each host in one piece.
+    """
+    projects: dict[str, RoleRequest] = {}
+    for request in wanted:
+        projects.setdefault(request.namespace, msgspec.structs.replace(request, service=""))
+    for step in (projects.values(), dict.fromkeys(wanted)):
+        plans = (partial(Projects.grant, host=host, request=request) for request in step)
+        for outcome in await asyncio.gather(*(_apply(call, plan) for plan in plans), return_exceptions=True):
+            if outcome is not None:
+                raise outcome
 
 
 def _require_adoption(projects: Projects, action: str) -> None:

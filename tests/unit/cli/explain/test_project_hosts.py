@@ -480,3 +480,24 @@ async def test_explain_says_that_a_network_hides_the_name_of_the_project(shop):
     findings = (await shop.explain("web.shop", "--from", "proxy.shop"))["findings"]
 
     assert [each["code"] for each in findings if "Rename the network" in each["remedy"]] == ["local_container"]
+
+
+async def test_roles_of_one_request_are_proposed_together(shop, monkeypatch):
+    write = shop.registry.write
+    waiting = []
+    batches = []
+
+    async def write_in_batches(command, **options):
+        waiting.append(command)
+        await asyncio.sleep(0)
+        if waiting:
+            batches.append(len(waiting))
+            waiting.clear()
+        return await write(command, **options)
+
+    monkeypatch.setattr(shop.registry, "write", write_in_batches)
+
+    roles = await ask(shop, "h1", "a", "b", "c", is_stack=True)
+
+    assert batches == [1, 3]
+    assert roles.active_hosts == {"shop/a": "h1", "shop/b": "h1", "shop/c": "h1"}
