@@ -116,13 +116,13 @@ def pack(snapshot: Snapshot, convert: Converter | None = None) -> Iterator[bytes
     yield pending + packer.flush()
 
 
-def unpack(chunks: Iterable[bytes]) -> Store:
-    """Load the output of :func:`pack`. This is slow, and safe to run in any thread.
+def unpack(chunks: Iterable[bytes], running: Store | None = None) -> Store:
+    """Load the output of :func:`pack` with :meth:`Store.load`. This is slow, and safe to run in any thread.
 
     Raises:
         CorruptData: the data is corrupt, truncated or in an unsupported format.
     """
-    return Store.load(_decompress(chunks))
+    return Store.load(_decompress(chunks), running)
 
 
 def _decompress(chunks: Iterable[bytes]) -> Iterator[bytes]:

@@ -231,7 +231,7 @@ class Registry:
 
     def load(self, chunks: Iterator[bytes]) -> Store:
         """Build a state from a snapshot. Raises CorruptData."""
-        return Store.load(chunks)
+        return Store.load(chunks, self.store)
 
     def install(self, state: Store) -> None:
         """Replace the state with one from :meth:`load`. Workers resume or get a full copy."""

@@ -733,13 +733,13 @@ class Store:
         return Snapshot(self._tables)
 
     @classmethod
-    def load(cls, chunks: Iterable[bytes]) -> Store:
-        """Build a store from a snapshot.
+    def load(cls, chunks: Iterable[bytes], running: Store | None = None) -> Store:
+        """Build a store from a snapshot. It shares equal instances with ``running``, the store that it will replace.
 
         Raises:
             CorruptData: the snapshot has an unsupported format, or is incomplete or inconsistent.
         """
-        return cls(reader.load(chunks))
+        return cls(reader.load(chunks, None if running is None else running._tables.catalog))
 
     def digest(self) -> str:
         """Return a hex SHA-256 that is equal only for equal states. Slow; meant for tests and drills."""

@@ -399,7 +399,7 @@ class FeedClient:
         # On a slow link, these requests would time out behind the snapshot. Now they can reuse its connection.
         await self._confirm_history(response.headers["X-Registry-History"])
         token_required = await self._requires_token(response)
-        store = await asyncio.to_thread(edge_frames.unpack, chunks)
+        store = await asyncio.to_thread(edge_frames.unpack, chunks, self._replica.store)
         self.needs_snapshot = False
         self.snapshots += 1
         logger.info("loaded a snapshot at revision %d, %d bytes", store.revision, sum(map(len, chunks)))

@@ -58,7 +58,6 @@ SAVE_INTERVAL_S: Final = 5.0
 SAVE_TIME_FRACTION: Final = 0.01  # saving may take at most this share of the time
 FRESHNESS_INTERVAL_S: Final = 0.5
 CHANGE_POLL_S: Final = 0.2
-_GC_THRESHOLD: Final = 50_000
 
 
 class Edge:
@@ -217,9 +216,6 @@ class Edge:
         self._tasks.spawn("addresses", self._own.addresses.run())
         self._tasks.spawn("saving", self._save_loop())
         self._tasks.spawn("members", self._save_members_loop())
-        gc.collect()
-        gc.freeze()
-        gc.set_threshold(_GC_THRESHOLD, 50, 100)
         await self._stop.wait()
         await self._drain()
 
@@ -290,6 +286,8 @@ class Edge:
             rest = f"start-up to finish: {'; '.join(missing)}"
             self._control.waiting(rest if has_state else f"the initial state from one of: {nodes}")
             await asyncio.sleep(0.02)
+        gc.collect()  # only now, because the clients' leases run until the API is up
+        gc.freeze()
         syscalls.release_free_memory()  # the buffers that loaded the state and sent it to the workers
         self._control.ready()
 

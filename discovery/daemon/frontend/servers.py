@@ -36,7 +36,7 @@ from discovery.cluster.raft.protocol.status import CertificateStatus
 from discovery.cluster.registry.agent_directory import AgentDirectory
 from discovery.cluster.registry.served import ServedRegistry
 from discovery.cluster.store import Store
-from discovery.daemon.frontend import external_urls
+from discovery.daemon.frontend import external_urls, memory
 from discovery.daemon.frontend.control import Control, OnSettings
 from discovery.daemon.frontend.mounted import XdsServer
 from discovery.daemon.frontend.own_host import OwnHost, advertised_hosts, dns_addresses
@@ -117,6 +117,7 @@ class Frontend:
         self._registry.conditions.append(hub.conditions)
         await hub.start(self._settings.feed)
         control.listen(hub.set_workers, on_reload)
+        self._tasks.spawn("memory", memory.release_after_replacements(self._registry.waiting))
         self._tasks.spawn("static files", control.watch_static_files(self._settings.versions_file, self.reload))
 
     async def start(

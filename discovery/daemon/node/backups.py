@@ -24,6 +24,7 @@ from discovery.base.errors import RegistryError
 from discovery.base.system import atomic_file
 from discovery.cluster.feed.frames import Sample
 from discovery.cluster.registry.service import Registry
+from discovery.cluster.store import Store
 from discovery.cluster.store.snapshot import backup
 from discovery.cluster.store.snapshot.writer import Snapshot
 from discovery.cluster.store.tables import lineage
@@ -63,7 +64,8 @@ class Backups:
         self._has_written = False
         self._failure: Condition | None = None
         self._state = copy.copy(registry.store)  # it shares the tables, and keeps them when a restore replaces them
-        self._replaced: list[Snapshot] = []  # not yet saved
+        self._replaced: list[Store] = []  # not yet saved
+        self._saved_ahead: Snapshot | None = None  # by a restore on this node, until its switch
 
     # The schedule
 
@@ -145,10 +147,13 @@ class Backups:
         async with self._lock:
             file = await asyncio.to_thread(self._write, snapshot, is_replaced=True)
             await asyncio.to_thread(self._discard, file.history, but=file)
+            is_ahead = snapshot.head.history == self._registry.store.history
+            self._saved_ahead = snapshot if is_ahead else None
 
     async def discard_replaced(self, history: str) -> None:
         """Delete the copy of a state that was not replaced after all."""
         async with self._lock:
+            self._saved_ahead = None
             if history == self._registry.store.history:
                 await asyncio.to_thread(self._discard, history)
 
@@ -168,14 +173,18 @@ class Backups:
         """Note the exact state that a restore has just replaced. Every node saves it, so that any can undo that."""
         store = self._registry.store
         if isinstance(store.last_command, Switch) and self._state.history:
-            self._replaced.append(self._state.snapshot())
+            self._replaced.append(self._state)  # it changes no more, so its snapshot can wait
         self._state = copy.copy(store)
 
     async def flush(self) -> None:
-        """Save the replaced states that were noted. The node that ran the restore has a slightly earlier copy."""
+        """Save the replaced states that were noted. The node that ran the restore may already have an equal copy."""
         while self._replaced:
+            snapshot, saved = self._replaced.pop(0).snapshot(), self._saved_ahead
+            self._saved_ahead = None
+            if saved is not None and saved.has_content_of(snapshot):
+                continue
             try:
-                await self.save_replaced(self._replaced.pop(0))
+                await self.save_replaced(snapshot)
             except OSError as error:
                 logger.error("cannot save the state that a restore replaced to %s: %s", self._directory, error)
 

@@ -261,7 +261,7 @@ def name_of(store: Store, spec: Instance) -> Name:
 def candidates(store: Store, agent: str) -> Iterator[Name]:
     """Yield the names of the stored entries that may belong to an agent."""
     yield from (Name("check", check.id) for check in checks_of(store, "", agent))
-    specs = [record.spec for record in store.all_instances() if agent in (record.spec.host, record.spec.node)]
+    specs = (record.spec for record in store.all_instances() if agent in (record.spec.host, record.spec.node))
     yield from (name_of(store, spec) for spec in specs)
 
 

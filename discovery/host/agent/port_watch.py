@@ -9,6 +9,7 @@ import asyncio
 import logging
 import math
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from itertools import islice
 from typing import Final
 
 from discovery.base import limits
@@ -22,7 +23,7 @@ from discovery.base.system.tasks import wait_for_event
 from discovery.base.traffic.marks import REASONS, host_of
 from discovery.cluster.registry.served import ServedRegistry
 from discovery.host.agent.closed_ports import ClosedPorts, Endpoint, is_watchable
-from discovery.host.agent.entries import Location, location_of
+from discovery.host.agent.entries import Location
 from discovery.host.agent.host import RecordKeeper
 from discovery.host.checks.accept_queues import AcceptQueues
 
@@ -31,6 +32,7 @@ logger: Final = logging.getLogger(__name__)
 POLL_S: Final = 0.2
 SLOW_POLL_S: Final = 2.0
 """The interval for what rarely changes: the host's addresses and the setting."""
+INSTANCES_PER_TURN: Final = 1_000
 REPEAT_S: Final = 2.0
 """How long the local store may take to show an acknowledged report."""
 RETRY_S: Final = 0.5
@@ -57,6 +59,7 @@ class PortWatch:
         self._ports: Final = ClosedPorts()
         self._marked: Final[dict[Location, InstanceRecord]] = {}  # the stored instances with the mark of a port
         self._changed: Final[set[Location]] = set()
+        self._is_replaced = False
         self._has_candidates = False  # since the store was last replaced
         self._addresses: set[str] | None = None  # None while nothing is watched
         self._read_s = -math.inf
@@ -101,9 +104,8 @@ class PortWatch:
                 self._has_changed.set()
 
     def replaced(self) -> None:
-        """Read all instances again."""
-        self._has_candidates = False
-        self._note_all()
+        """Read all instances again soon."""
+        self._is_replaced = True
         self._has_changed.set()
 
     def _on_new_edition(self) -> None:
@@ -111,8 +113,7 @@ class PortWatch:
         self._has_changed.set()
 
     def _note_all(self) -> None:
-        stored = self._state.store.host_instances(self._host.record.agent)
-        self._changed.update(location_of(record.spec) for record in stored)
+        self._changed.update(self._state.store.names_at(self._host.record.agent))
         self._changed.update(self._marked, self._ports.locations, self._host.view.locations)
 
     def set_container_doubts(self, doubts: Mapping[Location, PortFinding]) -> None:
@@ -146,7 +147,7 @@ class PortWatch:
     async def _observe(self) -> None:
         now = self._host.clock()
         if self._has_changed.is_set() or now - self._read_s >= SLOW_POLL_S:
-            self._read_instances()
+            await self._read_instances()
             self._read_s = now
         if not self._ports.endpoints:
             return
@@ -164,32 +165,44 @@ class PortWatch:
         refusing = await listeners.refusing(list(frozenset().union(*due.values())))
         self._ports.tried(due, refusing, now)
 
-    def _read_instances(self) -> None:
-        """Follow the changed instances, or all if the host's addresses have changed. Raises OSError."""
-        served = self._own_instances(self._host.view.instance, self._changed)
-        self._has_candidates |= any(is_watchable(record.spec) for record in served.values())
+    async def _read_instances(self) -> None:
+        """Follow the changed instances in slices, because after a restore they can be 100,000. Raises OSError."""
+        while True:
+            if self._is_replaced:
+                self._is_replaced = self._has_candidates = False
+                self._note_all()
+            locations = set(islice(self._changed, INSTANCES_PER_TURN))
+            self._follow(locations)
+            self._changed -= locations  # only now, so that an error loses no changes
+            if not self._changed:
+                self._has_changed.clear()
+                return
+            await asyncio.sleep(0)
+
+    def _follow(self, locations: set[Location]) -> None:
+        """Follow some instances. If the host's addresses have changed, all count as changed. Raises OSError."""
+        served = self._own_instances(self._host.view.instance, locations)
+        self._has_candidates = self._has_candidates or any(is_watchable(record.spec) for record in served.values())
         addresses = _own_addresses() if self._has_candidates and self._is_enabled else None
         if addresses != self._addresses:
             self._addresses = addresses
             self._note_all()
-            served = self._own_instances(self._host.view.instance, self._changed)
 
-        unwatched: dict[Location, InstanceRecord | None] = dict.fromkeys(self._changed)
+        unwatched: dict[Location, InstanceRecord | None] = dict.fromkeys(locations)
         if addresses is None:
             self._ports.follow(unwatched, ())
         else:
             self._ports.follow(unwatched | served, addresses)
-        self._read_marks()
+        self._read_marks(locations)
         self._ports.adopt(self._marked)
-        self._changed.clear()  # only now, so that an error loses no changes
-        self._has_changed.clear()
 
-    def _read_marks(self) -> None:
-        """Note which of the changed instances are stored with the mark of a port."""
-        stored = self._own_instances(self._state.store.instance, self._changed)
-        for location in self._changed:
-            if location in stored and "port" in stored[location].spec.marks:
-                self._marked[location] = stored[location]
+    def _read_marks(self, locations: Iterable[Location]) -> None:
+        """Note which of some instances are stored with the mark of a port."""
+        find = self._state.store.instance
+        for location in locations:
+            record = find(*location)
+            if record is not None and "port" in record.spec.marks and host_of(record.spec) == self._host.record.agent:
+                self._marked[location] = record
             else:
                 self._marked.pop(location, None)
 

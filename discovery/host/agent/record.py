@@ -12,7 +12,7 @@ have revisions up to ``store.base``. See ``docs/decisions/043-host-record.md``.
 """
 
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from typing import Final, Literal
 
 import msgspec
@@ -225,11 +225,11 @@ class HostRecord:
                 row = replace(row, history="")
             self.put(row)
 
-        names = list(self.rows)
-        if self._needs_scan or is_new_history or not self._is_following:
-            names += entries.candidates(store, self.agent)
-        for name in dict.fromkeys(names):
+        known = dict.fromkeys(self.rows)
+        for name in known:
             self._compare(name, situation)
+        if self._needs_scan or is_new_history or not self._is_following:
+            self._copy_missing(known, situation)
 
         self.history = store.history
         self.revision = store.revision
@@ -300,8 +300,17 @@ class HostRecord:
         if self.is_full and self.has_room and situation.now - self._refilled_s >= REFILL_S:
             self._refilled_s = situation.now
             self.is_full = False
-            for name in entries.candidates(situation.store, self.agent):
-                self._compare(name, situation)
+            self._copy_missing(self.rows, situation)
+
+    def _copy_missing(self, known: Container[Name], situation: Situation) -> None:
+        """Copy the host's other entries until the record is full. A host can have a hundred times as many."""
+        for name in entries.candidates(situation.store, self.agent):
+            if name in known or name in self.rows:
+                continue
+            if not self.has_room:
+                self.is_full = True
+                return
+            self._compare(name, situation)
 
     def _review_agent(self, store: Store, now: float) -> None:
         """Lose contact if the store no longer shows this agent alive."""

@@ -233,3 +233,19 @@ async def test_new_edition_of_the_view_does_not_visit_the_other_instances(site):
 
     assert calls["host/agent/closed_ports.py endpoints_of"] == 1
     assert calls["cluster/store/store.py Store.layered"] == 0
+
+
+async def test_replaced_store_is_read_later_and_in_slices(site, monkeypatch):
+    monkeypatch.setattr(port_watch, "INSTANCES_PER_TURN", 2)
+    for number in range(9):
+        await site.put(f"{PATH}{number}", {"address": "127.0.0.1", "port": site.server.getsockname()[1], "ttl": 600})
+    await site.rounds(2)
+
+    with counting() as at_once:
+        site.watch.replaced()
+    with counting() as later:
+        await site.rounds(2)
+
+    assert at_once.total() == 1
+    assert later["host/agent/closed_ports.py endpoints_of"] == 10
+    assert later["host/agent/port_watch.py PortWatch._follow"] >= 5

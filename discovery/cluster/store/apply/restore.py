@@ -13,7 +13,7 @@ users.
 from typing import Any, Final
 
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import force_setattr, replace
 
 from discovery.base import feature_levels, limits, service_settings
 from discovery.base.access import host_tokens
@@ -38,7 +38,7 @@ from discovery.cluster.store.apply.leases import check_history_id
 from discovery.cluster.store.snapshot.reader import Loader, frame_decoder, frames
 from discovery.cluster.store.snapshot.writer import CONTENT, KeyRow, LeaseRow, NamespaceRow, ServiceRow
 from discovery.cluster.store.tables import agent_records, audit, lineage
-from discovery.cluster.store.tables.catalog import ServiceState
+from discovery.cluster.store.tables.catalog import Catalog, ServiceState
 from discovery.cluster.store.tables.changelog import ChangeLog
 from discovery.cluster.store.tables.state import StagedRestore, Tables
 
@@ -72,8 +72,8 @@ class ValidatingLoader(Loader):
         CorruptData, KeyError, MsgspecError, UnicodeDecodeError, RecursionError: the data is not part of a backup.
     """
 
-    def __init__(self) -> None:
-        super().__init__()
+    def __init__(self, running: Catalog | None = None) -> None:
+        super().__init__(running)
         self.max_revision = 0
         self.level = feature_levels.LEVEL
         self._section = 0
@@ -220,7 +220,7 @@ def stage(ctx: ApplyContext, command: Stage) -> Result:
     bytes_max = limits.RESTORE_BYTES_MAX if ctx.level >= feature_levels.QUOTAS else fixed_limits.RESTORE_BYTES_MAX
     if staged.size + len(command.frames) > bytes_max:
         return Failure("too_large", f"a backup to restore must be at most {bytes_max} bytes")
-    loader = _loader_for(staged, ctx.level)
+    loader = _loader_for(staged, tables.catalog, ctx.level)
     if isinstance(loader, Failure):
         return loader
     if (failure := _load_part(loader, command.frames, ctx.level)) is not None:
@@ -232,11 +232,11 @@ def stage(ctx: ApplyContext, command: Stage) -> Result:
     return ctx.written()
 
 
-def _loader_for(staged: StagedRestore, level: int) -> ValidatingLoader | Failure:
+def _loader_for(staged: StagedRestore, running: Catalog, level: int) -> ValidatingLoader | Failure:
     """Return the loader for the staged parts, rebuilding it after a snapshot or an invalid part."""
     if isinstance(staged.loader, ValidatingLoader):
         return staged.loader
-    loader = ValidatingLoader()
+    loader = ValidatingLoader(running)
     for part in staged.parts:
         if (failure := _load_part(loader, part, level)) is not None:
             return failure
@@ -267,7 +267,7 @@ def switch(ctx: ApplyContext, command: Switch) -> Result:
         return refusal
     if staged is None or (staged.id, len(staged.parts)) != (command.id, command.parts):
         return Failure("conflict", _RESTORE_SUPERSEDED)
-    loader = _loader_for(staged, ctx.level)
+    loader = _loader_for(staged, tables.catalog, ctx.level)
     if isinstance(loader, Failure):
         return loader
     if not loader.is_complete() or loader.max_revision > command.revision:
@@ -338,10 +338,11 @@ def mark_leases(tables: Tables) -> None:
     """Set the version of every lease to the first revision of the new history.
 
     Evictions and checkpoints still in flight then match no lease, and ``Store.is_restored_lease`` can recognize them.
+    The leases change in place, so no snapshot of these tables may exist yet.
     """
-    leases = tables.leases.records
-    for lease_id, lease in leases.items():
-        leases[lease_id] = replace(lease, version=tables.base)
+    base = tables.base
+    for lease in tables.leases.records.values():
+        lease.version = base
 
 
 def _supersede(old: Tables, fresh: Tables) -> None:
@@ -354,8 +355,8 @@ def _supersede(old: Tables, fresh: Tables) -> None:
     for service in fresh.catalog.all_services():
         if service.record is not None:
             service.record = replace(service.record, mod_revision=revision)
-        for instance_id, instance in service.instances.items():
-            service.instances[instance_id] = replace(instance, mod_revision=revision)
+        for instance in service.instances.values():
+            force_setattr(instance, "mod_revision", revision)  # nobody has seen it yet, and copies would stall the loop
 
 
 def _keep_node_instances(old: Tables, fresh: Tables, after: int) -> None:

@@ -4,9 +4,12 @@ For example, ``web`` was redeployed after the backup. The restored entry has the
 the new process sends heartbeats for that ID. The entry's doubt makes that process register again.
 """
 
-from msgspec.structs import replace
+from collections.abc import Iterator
+from itertools import islice
 
-from discovery.base import holders
+from msgspec.structs import force_setattr, replace
+
+from discovery.base import holders, limits
 from discovery.base.model import InstanceRecord, Registrant
 from discovery.base.traffic import holds
 from discovery.cluster.store.apply.intents import names_of
@@ -16,37 +19,66 @@ from discovery.cluster.store.tables.state import Tables
 def doubt(old: Tables, fresh: Tables, wall_ms: int) -> None:
     """Compare the restored instances with those of the running cluster, which has none after a rebuild."""
     fresh.rivals = old.rivals
-    known = [record for state in old.catalog.all_services() for record in state.instances.values() if record.registrant]
-    for running in known:
+    confirmed = _doubt_instances(old, fresh)
+    changed = (state for state in old.catalog.all_services() if (state.namespace, state.name) not in confirmed)
+    dropped = _dropped(fresh, [record for state in changed for record in state.instances.values()])
+    for running in reversed(list(islice(dropped, limits.INSTANCES_WITH_RIVALS_MAX))):  # the table keeps no more
         _remember(fresh, running, wall_ms)
-    if not known:
+    if not _has_registrants(old):
         fresh.rivals.rebuilt_ms = wall_ms
-    _doubt_instances(old, fresh)
 
 
 def doubt_recovered(tables: Tables, wall_ms: int) -> None:
     """Put all instances of a surviving node in doubt. It may have missed the latest registrations."""
     _doubt_instances(Tables(), tables)
     # Only feature level 17 records processes, and a node below it could not read this.
-    if any(record.registrant for state in tables.catalog.all_services() for record in state.instances.values()):
+    if _has_registrants(tables):
         tables.rivals.rebuilt_ms = wall_ms
 
 
-def _doubt_instances(old: Tables, fresh: Tables) -> None:
+def _has_registrants(tables: Tables) -> bool:
+    return any(record.registrant for state in tables.catalog.all_services() for record in state.instances.values())
+
+
+def _doubt_instances(old: Tables, fresh: Tables) -> set[tuple[str, str]]:
+    """Set the doubts. Return the services whose running instances are all in the backup as they are.
+
+    This runs for every instance in one turn of the event loop, so an unchanged or a missing one must cost little.
+    """
+    confirmed = set()
+    unconfirmed: dict[Registrant | None, Registrant | None] = {}
     for state in fresh.catalog.all_services():
         service = old.catalog.find(state.namespace, state.name)
+        instances = {} if service is None else service.instances
+        unchanged = 0
         for id, restored in state.instances.items():
-            registrant = _registrant(restored, None if service is None else service.instances.get(id))
-            if registrant != restored.registrant:
-                state.instances[id] = replace(restored, registrant=fresh.interner.registrant(registrant))
+            running = instances.get(id)
+            if running is not None and running.spec == restored.spec and running.registrant == restored.registrant:
+                unchanged += 1
+                continue
+            if running is not None or restored.spec.is_mirrored:
+                registrant = fresh.interner.registrant(_registrant(restored, running))
+            elif (registrant := unconfirmed.get(restored.registrant)) is None:
+                registrant = unconfirmed[restored.registrant] = _registrant(restored, None)
+            force_setattr(restored, "registrant", registrant)  # nobody has seen the record yet
+        if unchanged == len(instances):
+            confirmed.add((state.namespace, state.name))
+    return confirmed
+
+
+def _dropped(fresh: Tables, records: list[InstanceRecord]) -> Iterator[InstanceRecord]:
+    """Yield the running instances whose registration the restore drops, the last one first."""
+    for running in reversed(records):
+        if running.registrant is not None:
+            restored = fresh.catalog.instance(*names_of(running.spec))
+            if restored is None or not _is_same(restored, running):
+                yield running
 
 
 def _remember(fresh: Tables, running: InstanceRecord, wall_ms: int) -> None:
     """Remember a process whose registration the restore drops, in case another one takes its ID first."""
     names = names_of(running.spec)
-    restored = fresh.catalog.instance(*names)
-    if restored is None or not _is_same(restored, running):
-        fresh.rivals.put(names, holders.with_rival(fresh.rivals.of(names), holders.as_rival(running, wall_ms)))
+    fresh.rivals.put(names, holders.with_rival(fresh.rivals.of(names), holders.as_rival(running, wall_ms)))
 
 
 def _registrant(restored: InstanceRecord, running: InstanceRecord | None) -> Registrant | None:

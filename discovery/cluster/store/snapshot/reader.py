@@ -13,7 +13,7 @@ from typing import Any, Final
 import msgspec
 
 from discovery.base.errors import CorruptData
-from discovery.base.model import Change, ChangeSet, Event, InstanceRecord, Token
+from discovery.base.model import Change, ChangeSet, Event, Instance, InstanceRecord, Token
 from discovery.cluster.store.failure_text import SNAPSHOT_REMEDY, reword
 from discovery.cluster.store.snapshot.writer import (
     FORMAT,
@@ -29,7 +29,7 @@ from discovery.cluster.store.snapshot.writer import (
     StagedRow,
 )
 from discovery.cluster.store.tables.audit import AuditRecord
-from discovery.cluster.store.tables.catalog import ServiceState, instance_size, settings_size
+from discovery.cluster.store.tables.catalog import Catalog, ServiceState, instance_size, settings_size
 from discovery.cluster.store.tables.changelog import ChangeLog
 from discovery.cluster.store.tables.departures import Departure
 from discovery.cluster.store.tables.drains import Drain
@@ -47,14 +47,14 @@ _decoders: Final = {
 _ORDER: Final = {section: position for position, section in enumerate(_decoders)}
 
 
-def load(chunks: Iterable[bytes]) -> Tables:
-    """Load the tables from a snapshot.
+def load(chunks: Iterable[bytes], running: Catalog | None = None) -> Tables:
+    """Load the tables from a snapshot. For ``running``, see :class:`Loader`.
 
     Raises:
         CorruptData: the snapshot has an unsupported format, or is truncated, undecodable or inconsistent.
     """
     try:
-        return Loader().load(chunks)
+        return Loader(running).load(chunks)
     except CorruptData as error:
         raise CorruptData(reword(error.detail)) from error
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, OverflowError) as error:
@@ -85,14 +85,24 @@ def frames(chunks: Iterable[bytes]) -> Iterator[bytes]:
 
 
 class Loader:
-    """Builder that fills ``tables`` section by section."""
+    """Builder that fills ``tables`` section by section.
 
-    def __init__(self) -> None:
+    Args:
+        running: the catalog that the tables will replace. Its instances are reused where they are equal, so that they
+            take no memory twice, compare at once, and need not be freed. That has no effect on the result, so it
+            may change in another thread meanwhile.
+    """
+
+    def __init__(self, running: Catalog | None = None) -> None:
+        self._running = running or Catalog()
         self.tables = Tables()
         self.lease_ids: dict[int, int] = {}
         self._interner = LoadInterner()
         self._changelog: list[tuple[tuple[int, int, int], Change]] = []  # with the revision, serial and time of each
-        self._readers: Final[dict[str, Callable[[list[Any]], None]]] = {
+
+    def _readers(self) -> dict[str, Callable[[list[Any]], None]]:
+        """Return the reader of each section. As an attribute, it would be a cycle that keeps replaced tables alive."""
+        return {
             "namespaces": self._namespaces,
             "services": self._services,
             "leases": self._leases,
@@ -121,7 +131,7 @@ class Loader:
 
     def load_rows(self, section: str, raw: msgspec.Raw) -> None:
         """Load the rows of any section except ``head`` and ``end``."""
-        self._readers[section](_decoders[section].decode(raw))
+        self._readers()[section](_decoders[section].decode(raw))
 
     def load(self, chunks: Iterable[bytes]) -> Tables:
         """Load a complete snapshot; see :func:`load`."""
@@ -207,12 +217,19 @@ class Loader:
 
     def _intern(self, row: InstanceRecord, state: ServiceState) -> InstanceRecord:
         """Return the record with interned fields, because decoding gives each record its own copies."""
-        spec = self._interner.instance(row.spec, state.namespace, state.name)
+        spec = self._shared(row.spec, state)
         lease = self.lease_ids[row.lease] if row.lease else 0
         changed = row.mod_revision
         created = changed if row.create_revision == changed else row.create_revision
         registrant = self.tables.interner.registrant(row.registrant)
         return InstanceRecord(spec, lease, created, changed, row.version, row.marked_ms, registrant)
+
+    def _shared(self, spec: Instance, state: ServiceState) -> Instance:
+        """Return an equal instance that takes less memory."""
+        running = self._running.instance(state.namespace, state.name, spec.id)
+        if running is not None and running.spec == spec:
+            return running.spec
+        return self._interner.instance(spec, state.namespace, state.name)
 
     def _keys(self, rows: list[KeyRow]) -> None:
         for key, record in rows:

@@ -235,6 +235,15 @@ class Snapshot:
         sections = self._sections(ordered=False) | {"departures": self._dated_departures()}
         return _framed_sections({section: sections[section] for section in CONTENT})
 
+    def has_content_of(self, other: Snapshot) -> bool:
+        """Return whether two snapshots give the same backup. Records that they share compare at once."""
+        return self._content_tables() == other._content_tables()
+
+    def _content_tables(self) -> tuple[object, ...]:
+        position = (self.head.history, self.head.revision, self.head.serial)
+        catalog = (self._namespaces, self._services, self._leases, self._keys)
+        return position, catalog, self._tokens, self._drains, self._departures, self._audit, self._revocations
+
     def _dated_departures(self) -> list[Departure]:
         """Return the departures for a backup. Only a date tells whether an agent's entry is newer than one."""
         return [departure for departure in self._departures if departure.revision]

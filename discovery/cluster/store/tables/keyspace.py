@@ -1,6 +1,5 @@
 """The key-value table, with sorted reads by prefix."""
 
-import weakref
 from collections.abc import Collection, Iterable, Iterator
 from copy import copy
 from typing import Final
@@ -11,7 +10,7 @@ from discovery.base.reserved_keys import catalog_names, core_keys, own_keys, syn
 from discovery.cluster.store.tables import agent_records
 from discovery.cluster.store.tables.holds import Holds
 from discovery.cluster.store.tables.ledger import CONSUL_RECORDS, KEYS, Scope
-from discovery.cluster.store.tables.sorted_index import SortedIndex
+from discovery.cluster.store.tables.sorted_index import Index, SortedIndex
 
 _INDEXED: Final = (sync_keys.SITE_ROOT, core_keys.HOLDS, core_keys.SUSPECTS)
 _UNIX_MS_DIGITS_MAX: Final = 14
@@ -36,7 +35,6 @@ class Keyspace:
     """
 
     __slots__ = (
-        "__weakref__",
         "_sorted",
         "bytes",
         "changed",
@@ -61,15 +59,14 @@ class Keyspace:
         self.changed = 0
         self.stale_sites: frozenset[str] = frozenset()
         self.stale_changed = 0
-        self._sorted = SortedIndex(self._index)
+        self._sorted = SortedIndex(self._index())
 
     def copy(self) -> Keyspace:
         """Return an independent copy, which shares the immutable records."""
         other = copy(self)
         other.records = self.records.copy()
         other.tombstones = self.tombstones.copy()
-        reference = weakref.proxy(other)  # without a cycle, so that the copy is freed at once
-        other._sorted = self._sorted.copy(lambda key: reference.index(key, 0))
+        other._sorted = self._sorted.copy(other._index())
         return other
 
     def put(self, key: str, record: KeyRecord) -> None:
@@ -131,7 +128,7 @@ class Keyspace:
 
     def rebuild_index(self) -> None:
         """Rebuild the sorted index after loading keys and tombstones."""
-        self._sorted = SortedIndex(self._index, (*self.records, *self.tombstones))
+        self._sorted = SortedIndex(self._index(), (*self.records, *self.tombstones))
 
     def remove(self, key: str, revision: int) -> None:
         """Remove an existing key."""
@@ -173,8 +170,15 @@ class Keyspace:
         record = self.records.get(key)
         return self.tombstones.get(key, floor) if record is None else record.mod_revision
 
-    def _index(self, key: str) -> int:
-        return self.index(key, 0)
+    def _index(self) -> Index:
+        """Return :meth:`index` without a floor. A bound method would be a cycle, which keeps replaced tables alive."""
+        records, tombstones = self.records, self.tombstones
+
+        def index(key: str) -> int:
+            record = records.get(key)
+            return tombstones.get(key, 0) if record is None else record.mod_revision
+
+        return index
 
     def prefix_index(self, prefix: str, floor: int) -> int:
         """Return the revision of the last change to any key that starts with ``prefix``, or the floor if that is later.

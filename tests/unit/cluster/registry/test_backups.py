@@ -174,6 +174,17 @@ async def test_replaced_state_includes_the_last_write_before_the_restore(schedul
     assert schedule.files() == names(1, is_replaced=True)
 
 
+async def test_replaced_state_is_not_written_twice_if_nothing_has_changed(schedule):
+    registry, backups = schedule.registry, schedule.backups
+    await backups.save_replaced(registry.store.snapshot())
+    await registry.write(Stage(1, 0, b"", force=True))
+    await registry.write(Switch(1, 1, "h2", 0, 0, force=True))
+    backups.replaced()
+    schedule.now_s += 1
+    await backups.flush()
+    assert schedule.files() == names(0, is_replaced=True)
+
+
 async def test_backup_without_quorum_becomes_overdue(schedule):
     await schedule.step(0)
     schedule.registry.failure = Unavailable("no leader")
