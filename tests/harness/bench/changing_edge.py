@@ -119,6 +119,19 @@ class ChangingEdge:
         idle_share = statistics.median(used_s / elapsed_s for used_s, elapsed_s in idle)
         return statistics.median(used_s - idle_share * elapsed_s for used_s, elapsed_s in busy)
 
+    def total_cost_s(self, action: Callable[[], None]) -> float:
+        """Return the CPU seconds that the edge uses during a long action, beyond what it uses when idle."""
+
+        def act_and_settle() -> None:
+            action()
+            time.sleep(IDLE_S)
+
+        time.sleep(IDLE_S)
+        pids = self._pids()
+        idle_s, idle_elapsed_s = _used_s(pids, lambda: time.sleep(IDLE_S))
+        used_s, elapsed_s = _used_s(pids, act_and_settle)
+        return used_s - idle_s * elapsed_s / idle_elapsed_s
+
     def _pids(self) -> list[int]:
         """Return the supervisor, its children and the container process. A program counts for its parent."""
         detached = children(self._edge.machine.first_process())
@@ -147,6 +160,18 @@ class ChangingEdge:
         eventually(lambda: subnet in json.dumps(self._send("GET", "agents")), TIMEOUT_S, subnet, poll_s=0.1)
 
     # Load
+
+    def add_hosts(self, count: int) -> None:
+        """Register hosts without a daemon, one by one. Each gets the roles for ten shared projects of five services."""
+        for number in range(count):
+            name = f"host{number}"
+            names = [(f"{name}-p{project}", f"s{service}") for project in range(10) for service in range(5)]
+            services = [{"namespace": project, "name": service, "is_in_project": True} for project, service in names]
+            network = {"has_private_projects": True, "container_services": services}
+            self._send("PUT", f"agents/{name}", {"address": f"10.200.0.{number + 1}", "network": network})
+            requests = [{"namespace": project, "service": service, "is_stack": True} for project, service in names]
+            roles = self._send("PUT", f"agents/{name}/roles", {"requests": requests})
+            assert len(roles["active_hosts"]) == (number + 1) * len(names)
 
     def grow_to(self, services: int) -> None:
         """Register services with two instances each, and wait until the edge balances them."""
@@ -230,9 +255,12 @@ def _serving(engine: FakeEngine, loop: asyncio.AbstractEventLoop) -> Iterator[Fa
 
 
 @contextlib.contextmanager
-def changing_edge(folder: Path) -> Iterator[ChangingEdge]:
-    """Run the cluster during the block."""
+def changing_edge(folder: Path, source: Path | None = None) -> Iterator[ChangingEdge]:
+    """Run the cluster during the block. ``source`` holds another release than the installed one."""
     with _running_loop() as loop, contextlib.ExitStack() as stack:
         engines = [stack.enter_context(_serving(FakeEngine(folder / f"{name}.sock"), loop)) for name in "ab"]
         running = stack.enter_context(machines(folder, ["n1", "worker"]))
+        if source is not None:
+            for machine in running:
+                machine.environment["PYTHONPATH"] = str(source)
         yield ChangingEdge(*(ContainerHost(*each, loop) for each in zip(running, engines, strict=True)))

@@ -26,6 +26,12 @@ def cpu_s(pid: int, *, with_exited_children: bool = False) -> float:
     return 0.0
 
 
+def runnable_s(pid: int) -> float:
+    """Return the seconds for which the present threads of a process have run or waited for a core."""
+    fields = [file.read_text().split() for file in Path(f"/proc/{pid}/task").glob("*/schedstat")]
+    return sum(int(running_ns) + int(waiting_ns) for running_ns, waiting_ns, _ in fields) / 1e9
+
+
 def node_cpu_s(node: Node) -> float:
     """Return the CPU seconds of a node's supervisor and its children."""
     return sum(map(cpu_s, [node.supervisor, *children(node.supervisor)]))
