@@ -13,6 +13,7 @@ import ipaddress
 import random
 import secrets
 import socket
+import threading
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
@@ -101,7 +102,7 @@ class Raft:
     ) -> None:
         _validate_config(config)
         self._config, self._machine, self._fatal = config, machine, fatal
-        self._directory = DataDirectory(config.directory, config.held_files)
+        self._directory = DataDirectory(config.directory, config.held_files, threading.RLock())
         self._disk = self._directory.raft()
         identity = self._directory.identity(config.node, config.zone)
         self._wal = Wal.open(

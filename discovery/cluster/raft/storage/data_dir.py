@@ -8,7 +8,6 @@ id but another incarnation does not vote or count, because it has lost its votes
 import contextlib
 import fcntl
 import os
-import threading
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
@@ -41,11 +40,14 @@ class DataDirectory:
     Layout: ``identity.json``, ``lock``, ``raft/`` (log and snapshots).
     """
 
-    def __init__(self, path: Path, held: Sequence[str] = ()) -> None:
+    def __init__(
+        self, path: Path, held: Sequence[str] = (), mutex: contextlib.AbstractContextManager[object] | None = None
+    ) -> None:
         """Lock ``path``, creating it if necessary.
 
         Args:
             held: glob patterns of the other files that :meth:`restore` puts back.
+            mutex: a reentrant lock, if one thread checks the identity while another may store it.
 
         Raises:
             DirectoryInUse: another process holds the lock.
@@ -55,7 +57,7 @@ class DataDirectory:
         self._held = HeldFiles(path, held)
         self._identity: Identity | None = None  # as on the disk
         self._identity_bytes: int | None = None
-        self._storing = threading.RLock()  # the log's thread checks the identity, and another one stores it
+        self._storing = mutex or contextlib.nullcontext()
         try:
             self._disk = RealDisk(path)
             self._lock = _acquire_lock(path / _LOCK_FILE)
