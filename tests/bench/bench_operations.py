@@ -44,7 +44,8 @@ RESTORES = 6
 RESTARTS = 5
 TTL_S = 3600  # nothing expires during a run
 TIMEOUT_S = 600.0
-BUSY_S = 0.6  # in one second
+WINDOW_S = 1.0
+BUSY_S = 0.6  # of a window
 TABLE = "CPU time and memory"
 
 NODE_MEMORY = "Node: memory after the restores / before"
@@ -77,12 +78,12 @@ def node_and_edge(folder: Path, source: Path) -> Iterator[tuple[Host, Host]]:
 
 
 def wait_until_quiet(*hosts: Host) -> None:
-    """Wait until no process of the hosts runs, or waits for a core, for most of a second."""
+    """Wait until no process of the hosts runs, or waits for a core, for most of a window."""
     pids = [pid for host in hosts for pid in children(host.supervisor)]
 
     def is_quiet() -> bool:
         before_s = {pid: runnable_s(pid) for pid in pids}
-        time.sleep(1)
+        time.sleep(WINDOW_S)
         return all(runnable_s(pid) - before_s[pid] < BUSY_S for pid in pids)
 
     eventually(is_quiet, TIMEOUT_S, "idle hosts")

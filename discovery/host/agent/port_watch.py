@@ -173,7 +173,7 @@ class PortWatch:
                 self._note_all()
             locations = set(islice(self._changed, INSTANCES_PER_TURN))
             self._follow(locations)
-            self._changed -= locations  # only now, so that an error loses no changes
+            self._changed.difference_update(locations)  # only now, so that an error loses no changes
             if not self._changed:
                 self._has_changed.clear()
                 return

@@ -196,7 +196,7 @@ def check_level(path: Path, identity: Identity, known_level: int) -> None:
 def _oldest_format(identity: Identity) -> int:
     """Return the oldest format that can hold the identity, so that a downgrade stays possible where it is safe."""
     if identity.level >= feature_levels.WAL_SUFFIX:
-        return FORMAT  # 0.12.0 looks at the log before the level. It would find none, and advise emptying the directory
+        return FORMAT  # an older version would miss the renamed log, and advise emptying the directory
     if identity.supersedes or identity.fenced_by or identity.copies or identity.recovering:
         return _FORMAT_BEFORE_WAL_SUFFIX
     return _FORMAT_BEFORE_RECOVERY if identity.level > feature_levels.BASE else _FORMAT_BEFORE_LEVELS

@@ -29,7 +29,7 @@ FRAME_BYTES_MAX: Final = 1 << 30
 PREFIX: Final = "wal-"
 SUFFIX: Final = ".wal"
 OLD_SUFFIX: Final = ".log"
-"""The suffix below feature level 17, and the only one that 0.12.0 reads."""
+"""The suffix below feature level 17, and the only one that older versions read."""
 
 Entry = tuple[bytes, int, int]
 """(command, index, term), in PySyncObj's order."""
