@@ -386,6 +386,8 @@ def build_package(tree: Path, build: str, release: Release, architecture: Archit
         # Only the package puts the man page where man finds it.
         documented = unit.read_bytes().replace(b"[Unit]\n", b"[Unit]\nDocumentation=man:discovery(1)\n", 1)
         put(root / "usr/lib/systemd/system" / unit.name, documented)
+    for_slice = (tree / "deploy/systemd/system-slice.conf").read_bytes()
+    put(root / "usr/lib/systemd/system/system.slice.d/10-discovery.conf", for_slice)
     put(root / "usr/lib/systemd/system-preset/90-discovery.preset", fill("debian/discovery.preset"))
     put(root / "usr/lib/sysusers.d/discovery.conf", (tree / "deploy/systemd/discovery.sysusers").read_bytes())
     shutil.rmtree(tree / "deploy")

@@ -200,6 +200,7 @@ def test_package_gives_a_cluster_that_serves_through_an_upgrade_and_keeps_its_da
         for host in n1, worker:
             assert host.show("FragmentPath") == "/usr/lib/systemd/system/discovery.service"
             assert host.output("systemd-analyze verify --man=no discovery.service 2>&1") == ""
+            assert host.show("MemoryLow", "system.slice") != "0"
             host.output("systemctl reload discovery")
 
         n1.output(REGISTER)

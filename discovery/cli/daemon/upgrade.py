@@ -20,7 +20,8 @@ from discovery.cli.common import options, output
 from discovery.cli.common.command import Command
 from discovery.cli.daemon import health_target
 from discovery.cli.daemon.upgrade_losses import Baseline, Losses
-from discovery.cli.setup import overlay_runner
+from discovery.cli.setup import overlay_runner, unit_upgrade
+from discovery.cli.setup.errors import SetupError
 from discovery.supervisor import upgrade_status
 from discovery.supervisor.upgrade_status import Daemon, Progress
 
@@ -40,6 +41,7 @@ the configuration. It then re-executes itself with the same process id, and load
 the old one serves. If a step fails so far, the old processes keep running. Otherwise the new one takes over, and the
 container process is replaced. The DNS workers are then replaced one at a time, each new worker starting before the old
 one stops, so that no query is lost. A warning names the instances and sessions that this host has lost meanwhile.
+The systemd units in /etc/systemd/system get the new version's settings, and keep your own.
 
 Exit codes: 0 all processes were replaced; 1 the upgrade was rejected, failed or timed out (after a timeout it may still
 complete; check the log); 2 usage or configuration error."""
@@ -89,11 +91,25 @@ def _upgrade(directory: Path, deadline: float, report: Callable[[str], None]) ->
     baseline = Baseline(daemon, directory)
     before = upgrade_status.read(daemon)
     after = replace_processes(daemon, before, deadline, report)
+    if not _upgrade_units(daemon):
+        _replace_container_process(directory)
+    return before, after, baseline.losses()
+
+
+def _upgrade_units(daemon: Daemon) -> bool:
+    """Return whether that has replaced the container process too."""
+    try:
+        return unit_upgrade.upgrade(daemon.supervisor)
+    except (OSError, SetupError) as error:
+        output.warn(f"the systemd units may lack this version's settings: {error}; run `discovery upgrade` as root")
+        return False
+
+
+def _replace_container_process(directory: Path) -> None:
     try:
         overlay_runner.upgrade(directory)
     except OSError as error:
         output.warn(f"the container process may keep its version: {error}; run `discovery overlay add` as root")
-    return before, after, baseline.losses()
 
 
 def replace_processes(daemon: Daemon, before: Progress, deadline: float, report: Callable[[str], None]) -> Progress:

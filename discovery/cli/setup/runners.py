@@ -30,6 +30,8 @@ from discovery.supervisor import upgrade_status
 UNIT: Final = Path("/etc/systemd/system/discovery.service")
 UNIT_TEMPLATE: Final = Path(__file__).with_name(UNIT.name)
 PACKAGED_UNIT: Final = Path("/usr/lib/systemd/system", UNIT.name)
+SLICE_DROP_IN: Final = UNIT.with_name("system.slice.d") / "10-discovery.conf"
+SLICE_TEMPLATE: Final = Path(__file__).with_name("system-slice.conf")
 COMMAND_DROP_IN: Final = Path(f"{UNIT}.d/command.conf")
 DROP_IN: Final = Path(f"{UNIT}.d/client-files.conf")
 ENGINE_DROP_IN: Final = Path(f"{UNIT}.d/containers.conf")
@@ -177,7 +179,8 @@ class Systemd:
         self._is_edge = is_edge
         self._installed = False
         self._previous_unit: Path | None = None
-        drop_ins = (COMMAND_DROP_IN, ENGINE_DROP_IN, OVERLAY_ENGINE_DROP_IN, PODMAN_DROP_IN, QUADLET_DROP_IN)
+        for_engines = (ENGINE_DROP_IN, OVERLAY_ENGINE_DROP_IN, PODMAN_DROP_IN, QUADLET_DROP_IN)
+        drop_ins = (COMMAND_DROP_IN, SLICE_DROP_IN, *for_engines)
         self._missing_drop_ins = [path for path in drop_ins if not path.exists()]
 
     def start(self) -> None:
@@ -214,6 +217,7 @@ class Systemd:
             self._previous_unit = make_way(UNIT, text)
             write(UNIT, text, PUBLIC)
             COMMAND_DROP_IN.unlink(missing_ok=True)
+            install_slice_setting()
 
     def restart(self) -> None:
         pid = running_pid(self._layout)
@@ -264,6 +268,14 @@ class Systemd:
 
 
 Runner = Detached | Systemd
+
+
+def install_slice_setting() -> bool:
+    """Let the units' slice protect their memory, unless the package does that. Return whether the file is new."""
+    if PACKAGED_UNIT.exists() or SLICE_DROP_IN.exists():
+        return False
+    write_setting(SLICE_DROP_IN, SLICE_TEMPLATE.read_text("utf-8"))
+    return True
 
 
 def _share_ca_file(ca_file: Path) -> None:

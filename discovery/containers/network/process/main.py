@@ -66,6 +66,7 @@ FAILING_S_MAX: Final = 5.0  # a command may fail while a firewall reloads
 DROPS_REPORTED_S: Final = 60.0
 _STOP_SIGNALS: Final = frozenset({signal.SIGTERM, signal.SIGINT})
 _SIGNALS_MAX: Final = 4096
+_PINGS_PER_WATCHDOG: Final = 6
 KERNEL_REMEDY: Final = "compare its kernel and programs with what the overlay needs (docs/guides/containers.md#limits)"
 FIREWALL_DROPS: Final = Condition(
     "overlay_firewall",
@@ -469,4 +470,14 @@ async def serve(directory: Path, signals: socket.socket) -> None:
         without_daemon.cancel()
         return Overlay(directory, daemon, options, sink, tasks)
 
-    await tracker.serve(directory, stop, make_network)
+    async with asyncio.TaskGroup() as group:
+        feeding = group.create_task(_feed_watchdog(Notifier()))
+        await tracker.serve(directory, stop, make_network)
+        feeding.cancel()
+
+
+async def _feed_watchdog(notifier: Notifier) -> None:
+    """Show systemd that the event loop runs. A restart would cure neither a missing daemon nor a failing ``nft``."""
+    while notifier.watchdog_s:
+        notifier.ping_watchdog()
+        await asyncio.sleep(notifier.watchdog_s / _PINGS_PER_WATCHDOG)
