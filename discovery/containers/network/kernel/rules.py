@@ -110,7 +110,8 @@ table ip discovery_overlay {
     }
     chain translate_own {
         type nat hook output priority -110
-        meta l4proto $tcp_udp th dport 53 dnat to ip daddr map @stand_in
+        # The container process asks from loopback whether this host's name server is back.
+        meta l4proto $tcp_udp th dport 53 ip saddr != 127.0.0.1 dnat to ip daddr map @stand_in
         ip daddr $block goto translate
     }
     chain translate_query {
