@@ -11,7 +11,7 @@ from discovery.api.agents.admission import admitted
 from discovery.api.handlers.instance_search import can_read_agents
 from discovery.api.handlers.operator import readable_conditions
 from discovery.api.http.proxies import is_proxied
-from discovery.api.request.context import AGENT_HELD, AGENT_LOCK, ALREADY_VISIBLE, JSON, Call
+from discovery.api.request.context import AGENT_HELD, AGENT_LOCK, AGENT_RENEWAL, ALREADY_VISIBLE, JSON, Call
 from discovery.api.request.pagination import in_slices
 from discovery.api.request.token_access import require_agent
 from discovery.api.schema import codec, requests
@@ -119,7 +119,9 @@ async def register(call: Call) -> web.StreamResponse:
     require_agent(call, _name(call))
     name, datacenter = _name(call), call.app.agent.datacenter
     lock = _line(AGENT_LOCK, call.request.headers.get(AGENT_LOCK, ""))
-    agent = AgentInfo(**{"name": name, "role": "edge", "datacenter": datacenter, "lock": lock, **AGENT.read(call.body)})
+    renewal = _line(AGENT_RENEWAL, call.request.headers.get(AGENT_RENEWAL, ""))
+    fields = {"name": name, "role": "edge", "datacenter": datacenter, **AGENT.read(call.body)}
+    agent = AgentInfo(**fields, lock=lock, renewal=renewal)
     if agent.name != name:
         codec.reject("name", "must equal the name in the path", agent.name)
     codec.reject_all(instance_rules.meta(tuple(sorted(agent.meta.items()))))

@@ -4,6 +4,7 @@ from typing import Final
 
 from discovery.api.agents import (
     check_results,
+    container_leases,
     corrections,
     hold_effect,
     holds,
@@ -62,6 +63,17 @@ ROUTES: Final = (
             responses={204: None},
             permission="register",
             scope="each",
+            facts=[Fact.CHANGES_NO_STATE],
+        ),
+    ),
+    Route.of(
+        "agent_container_heartbeats",
+        "/api/v1/agents/{name}/containers/heartbeats",
+        POST=Endpoint(
+            container_leases.renew,
+            body=container_leases.BODY,
+            responses={204: None},
+            permission="open",  # the handler checks the key in the body
             facts=[Fact.CHANGES_NO_STATE],
         ),
     ),

@@ -312,7 +312,7 @@ def read_batch(store: Store, body: bytes) -> tuple[list[ClientBeat], Records]:
     """Return the items of a batch and their records. Only names that are not in the store need validation."""
     beats = _decode_batch_fast(body)
     if beats is None:
-        beats = [_parse_item(position, item) for position, item in enumerate(BATCH.read(body)["instances"])]
+        beats = [parse_batch_item(position, item) for position, item in enumerate(BATCH.read(body)["instances"])]
     records = store.records(beats)
     if all(records):
         return beats, records
@@ -340,7 +340,7 @@ def _decode_batch_fast(body: bytes) -> list[ClientBeat] | None:
     return None
 
 
-def _parse_item(position: int, item: object) -> ClientBeat:
+def parse_batch_item(position: int, item: object) -> ClientBeat:
     match item:
         case [str() as namespace, str() as service, str() as id]:
             return namespace, service, id, 0

@@ -58,6 +58,8 @@ CLIENT: Final = istr("X-Registry-Client")
 """``ADDRESS LOCALITY`` of the edge's client. Every forwarded request has it."""
 AGENT_LOCK: Final = istr("X-Registry-Agent-Lock")
 """``AgentInfo.lock``, in an edge's own requests."""
+AGENT_RENEWAL: Final = istr("X-Registry-Agent-Renewal")
+"""``AgentInfo.renewal``, in an edge's registration. Nodes of the previous release would refuse it as a field."""
 AGENT_HELD: Final = istr("X-Registry-Agent-Held")
 """In a registration: ``true`` if this process held the name and was not refused since, ``false`` if it is a copy."""
 LEVEL: Final = istr("X-Registry-Level")

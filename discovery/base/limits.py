@@ -82,6 +82,7 @@ HOST_PROBES_MAX: Final = 2_048  # probes of other hosts for which one node waits
 OVERLAY_CONTAINERS_MAX: Final = 253  # cluster addresses of one host, including those in quarantine
 OVERLAY_OPENINGS_MAX: Final = 1_000  # of private projects; every host with the overlay reads all of them
 OVERLAY_QUARANTINE_S: Final = 600  # before a cluster address or a host's block gets a new owner
+DAEMON_AWAY_S_MAX: Final = 480  # for which a container process can renew its leases after its agent has failed
 SERVICE_SLOTS_MAX: Final = 500  # among which the kernel picks for one port of a service address
 SERVICE_ADDRESS_UNUSED_DAYS_MAX: Final = 30  # then a service without instances loses its address
 CONDITIONS_MAX: Final = 12  # of one host

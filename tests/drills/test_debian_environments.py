@@ -203,7 +203,7 @@ def test_no_call_crosses_while_a_daemon_is_stopped(hosts, environments, watch, n
     with watch.steadily():
         host.output("systemctl stop discovery")
         try:
-            throughout(lambda: host.running, 2 * LEASE_TTL_S, "the expiry of the leases")
+            throughout(lambda: host.running, 2 * LEASE_TTL_S, "the failure of the agent")
             watch.assert_apart()
             for environment in environments:
                 for member in environment.members():

@@ -4,11 +4,13 @@ Every node and every edge is an *agent*: a Consul node with a name, an address a
 keys under ``consul/``. See ``docs/edge.md``.
 """
 
+import hashlib
 from collections.abc import Callable
 from typing import Final, Literal
 
 import msgspec
 
+from discovery.base import feature_levels
 from discovery.base.access.acl import AccessTarget
 from discovery.base.errors import FieldError
 from discovery.base.model import KeyRecord, is_label
@@ -56,6 +58,11 @@ def is_loopback(address: str) -> bool:
     return address.startswith("127.") or address in ("::1", "localhost")
 
 
+def renewal_digest(key: str) -> str:
+    """Return ``AgentInfo.renewal`` for a key."""
+    return hashlib.sha256(key.encode(errors="replace")).hexdigest()
+
+
 class AgentInfo(msgspec.Struct, frozen=True, omit_defaults=True):
     """The description that an agent registers.
 
@@ -73,6 +80,7 @@ class AgentInfo(msgspec.Struct, frozen=True, omit_defaults=True):
             value proves a restart. Empty for a node, and for an edge that sends none.
         network: that of its host.
         ephemeral: it is an edge that leaves when it stops, and is removed soon after it has failed.
+        renewal: the digest of the key with which its container process renews leases while the agent is away.
     """
 
     name: str
@@ -90,6 +98,13 @@ class AgentInfo(msgspec.Struct, frozen=True, omit_defaults=True):
     lock: str = ""
     network: HostNetwork | None = None
     ephemeral: bool = False
+    renewal: str = ""
+
+    def at_level(self, level: int) -> AgentInfo:
+        """Return what a cluster would store, so that the agent registers again once the level rises. 0 is unknown."""
+        if self.renewal and 0 < level < feature_levels.RENEWAL_KEYS:
+            return msgspec.structs.replace(self, renewal="")
+        return self
 
     @property
     def position(self) -> Position:

@@ -41,7 +41,8 @@ class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         left: the agent was removed. Its node lasts as long as it has services of remote clients.
         external: ``catalog/register`` created it at feature level 8.
         locality: in Consul's JSON form.
-        record, boot, ca, lock, network, ephemeral: as in :class:`discovery.base.reserved_keys.agents.AgentInfo`.
+        record, boot, ca, lock, network, ephemeral, renewal: as in
+            :class:`discovery.base.reserved_keys.agents.AgentInfo`.
         create, modify: the revisions of the key, filled in by :func:`read`.
     """
 
@@ -62,6 +63,7 @@ class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     lock: str = ""
     network: HostNetwork | None = None
     ephemeral: bool = False
+    renewal: str = ""
     create: int = 1
     modify: int = 1
 

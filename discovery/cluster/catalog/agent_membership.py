@@ -202,6 +202,7 @@ async def register(
         ca=agent.ca,
         lock=agent.lock,
         ephemeral=agent.ephemeral and registry.level >= feature_levels.EPHEMERAL_EDGES,
+        renewal=agent.renewal if registry.level >= feature_levels.RENEWAL_KEYS else "",
     )
     await registry.barrier()
     members = {member.id for member in registry.status().members}

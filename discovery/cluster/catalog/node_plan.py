@@ -97,7 +97,7 @@ def remove_agent(catalog: CatalogPlan, name: str) -> None:
         catalog.remainder = lambda rest: remove_agent(rest, name)
     elif (node := catalog.node(name)) is not None:
         former = replace(node, role="", url="", version="", record="", boot="", lock="", network=None)
-        former = replace(former, ephemeral=False, left=True)
+        former = replace(former, ephemeral=False, renewal="", left=True)
         _write_node(catalog, former, node)
         service_plan.remove_node_if_left(catalog, name)
 

@@ -18,6 +18,7 @@ import socket
 import struct
 from collections.abc import Callable
 from datetime import datetime
+from functools import cache
 from pathlib import Path
 from typing import Final
 
@@ -138,6 +139,11 @@ class ProcessWatch:
         self._loop = asyncio.get_running_loop()
         self._loop.add_reader(self.fd, self._on_readable)
 
+    @property
+    def identity(self) -> int:
+        """A number that no other process of this boot has, if the kernel :func:`has_identities`."""
+        return os.fstat(self.fd).st_ino
+
     def _on_readable(self) -> None:
         self._loop.remove_reader(self.fd)  # the pidfd stays open for exit_code
         self._on_exit()
@@ -149,6 +155,22 @@ class ProcessWatch:
             self._loop.remove_reader(self.fd)
             os.close(self.fd)
             self.fd = -1
+
+
+def has_identities() -> bool:
+    """Return whether each process's pidfds have an inode of their own (Linux 6.9)."""
+    try:
+        with open(syscalls.pidfd_open(os.getpid()), "rb") as own, select.epoll() as anonymous:
+            return not os.path.sameopenfile(own.fileno(), anonymous.fileno())  # before, all such files share one
+    except OSError:
+        return False
+
+
+@cache
+def pid_space() -> str:
+    """Name this boot and PID namespace, in which alone a pid has a meaning."""
+    boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+    return f"{boot} {Path('/proc/self/ns/pid').readlink()}"
 
 
 # OOM kills

@@ -11,6 +11,7 @@ from discovery.base.conditions import Condition
 from discovery.base.model import PortFinding
 from discovery.base.reserved_keys.overlay_blocks import OverlayHost, OverlayHosts
 from discovery.base.traffic.calls import HostCalls
+from discovery.base.traffic.projects import CallerGroup
 from discovery.base.traffic.roles import Roles
 from discovery.containers.model.host_names import HostNames
 from discovery.containers.model.overlay_files import InstalledNetwork, Milestone, Services
@@ -69,6 +70,60 @@ class Bye(msgspec.Struct, frozen=True):
     """From the daemon: it is about to stop. From the process, in response: it has renewed its leases."""
 
 
+class LeasedInstance(msgspec.Struct, frozen=True, array_like=True):
+    """The namespace, service and ID of a container's instance, and its lease."""
+
+    key: tuple[str, str, str]
+    lease: str
+    ttl_s: float
+
+
+class WatchedContainer(msgspec.Struct, frozen=True):
+    """A run of a container.
+
+    Args:
+        pid, identity: those of its main process. See :attr:`discovery.containers.linux.pidfd.ProcessWatch.identity`.
+        instances: those whose calls the kernel would pass to no other container.
+        callers: the group of each of its addresses.
+    """
+
+    pid: int
+    identity: int
+    instances: tuple[LeasedInstance, ...] = ()
+    callers: dict[str, CallerGroup] = {}
+
+    def is_same_run(self, other: WatchedContainer | None) -> bool:
+        """Return whether another record has the same process."""
+        return other is not None and (self.pid, self.identity) == (other.pid, other.identity)
+
+
+class Watched(msgspec.Struct, frozen=True):
+    """From the process: what the daemon needs in order to keep the containers callable without it.
+
+    Args:
+        pid_space: where the pids are valid.
+        containers: by ID.
+        shared_callers: the group of each source of queries that is no single container.
+    """
+
+    pid_space: str = ""
+    containers: dict[str, WatchedContainer] = {}
+    shared_callers: dict[str, CallerGroup] = {}
+
+
+class RenewalPass(msgspec.Struct, frozen=True):
+    """From the daemon: what the process needs in order to renew its leases without it.
+
+    Args:
+        servers: the URLs of the other nodes.
+        cas: their CAs as PEM, or empty for those of the system.
+    """
+
+    key: str = ""
+    servers: tuple[str, ...] = ()
+    cas: str = ""
+
+
 RECORDS: Final[tuple[type[msgspec.Struct], ...]] = (
     Greeting,
     Roles,  # before the peers and the services, so that no rule opens an inactive copy
@@ -82,5 +137,7 @@ RECORDS: Final[tuple[type[msgspec.Struct], ...]] = (
     Answering,
     Bye,
     Milestone,  # after the records that it dates
+    Watched,
+    RenewalPass,
 )
 """Records that are due together travel in this order."""

@@ -21,6 +21,7 @@ ROLES: Final = "roles.json"
 TAKEOVER: Final = "takeover.json"  # from `service promote --local`, until the process has read it
 REPORT: Final = "report.json"
 SERVICES: Final = "services.json"
+WATCHED: Final = "watched.json"
 CONFIRMED_S_MAX: Final = limits.OVERLAY_QUARANTINE_S - 60
 """How long a cluster address certainly has no new owner. The margin covers the time until a failure is noticed."""
 UNCONFIRMED_S_MAX: Final = CONFIRMED_S_MAX - 15

@@ -27,10 +27,12 @@ from discovery.containers.link import short_path
 from discovery.containers.model import address, desired, resolvers
 from discovery.containers.model.container import Container
 from discovery.containers.model.host_roles import HostRoles
-from discovery.containers.model.messages import Bye, Status
+from discovery.containers.model.messages import Bye, Doubts, LeasedInstance, Status, Watched
 from discovery.containers.model.selection import Sources
 from discovery.containers.model.settings import TrackerSettings
+from discovery.containers.tracker import takeover
 from discovery.containers.tracker.daemon import Daemon
+from discovery.containers.tracker.direct_renewal import DirectRenewal
 from discovery.containers.tracker.inventory import Inventory
 from discovery.containers.tracker.name_watcher import NameBoard, NameWatcher
 from discovery.containers.tracker.plan import ClaimSink
@@ -132,6 +134,8 @@ class Tracker:
             Sources.of(settings),
         )
         self._daemon_returned = asyncio.Event()
+        self._doubts = Doubts()
+        self._watched: Watched | None = None  # as the daemon was last told
 
         self._network: Network | None = None
         self._board: NameBoard | None = None
@@ -180,9 +184,13 @@ class Tracker:
         jobs = [self._tasks.wait_for_failure, self._reconciler.run_heartbeats, self._sweep]
         jobs += [watcher.inventory.run for watcher in self._watchers]
         if self._daemon is not None:
-            jobs += [partial(self._report, self._daemon), partial(self._ports.run, self._daemon.link.send)]
+            jobs += [partial(self._report, self._daemon), partial(self._ports.run, self._report_doubts)]
         if self._network is not None:
             jobs.append(self._traefik.run)
+        if self._daemon is not None and self._network is not None:
+            direct = DirectRenewal(self._settings.agent, self._daemon.link, self._sound_instances)
+            self._reconciler.on_unrenewed = direct.request
+            jobs.append(direct.run)
 
         async with self._client, contextlib.AsyncExitStack() as stack:
             for watcher in self._watchers:
@@ -194,6 +202,7 @@ class Tracker:
                 tasks = [group.create_task(job()) for job in jobs]
                 await stop.wait()
                 await self._finish_adoption()
+                self._report_watched()
                 if self._network is not None:
                     await self._network.finish()  # the exit has to wait for `nft`, but the leases must not
                 await self._reconciler.renew_last()
@@ -235,7 +244,29 @@ class Tracker:
                     flaws = (flaw for watcher in self._resolvers for flaw in watcher.flaws())
                     raised = [*own, *self._network_conditions(), *self._advice, *resolvers.conditions(flaws)]
                     daemon.link.send(Status(conditions.bounded(raised)))
+                    self._report_watched()
                 await wait_for_event(self._daemon_returned, REPORT_INTERVAL_S)
+
+    def _report_doubts(self, doubts: Doubts) -> None:
+        assert self._daemon is not None
+        self._doubts = doubts
+        self._daemon.link.send(doubts)
+
+    def _sound_instances(self) -> list[LeasedInstance]:
+        """Return the instances that can take calls. Without the daemon, only an expiry can stop those to the others."""
+        doubted = dict(self._doubts.doubts)
+        return [instance for _, instance in self._reconciler.accurate_leases() if instance.key not in doubted]
+
+    def _report_watched(self) -> None:
+        # Until this process has adopted the registrations, the record of its predecessor is the better one.
+        if self._daemon is None or self._board is None or self._network is None or not self._swept_engines:
+            return
+        processes = chain.from_iterable(watcher.processes() for watcher in self._watchers)
+        callers = self._board.names.callers(self._settings.engines)
+        watched = takeover.describe(processes, self._reconciler.accurate_leases(), callers)
+        if watched != self._watched:
+            self._watched = watched
+            self._daemon.link.send(watched)
 
     def _network_conditions(self) -> Sequence[conditions.Condition]:
         if self._network is not None:

@@ -159,6 +159,13 @@ class Planner:
         is_wrongly_ready = current.status == "ready" and claim.status != "ready"
         return not is_wrongly_ready or claim.body == current.body  # an agent takes no status from a failed update
 
+    def is_accurate(self, key: Key) -> bool:
+        """Return whether a registration is right about where calls succeed, although no request may have passed."""
+        if not self.may_renew(key):
+            return False
+        current = self.registered[key]
+        return current.status != "ready" or self._claims[key][current.container].status == "ready"
+
     def claims(self, key: Key) -> Collection[Claim]:
         """Return the owner's claim on a key, and those that lose to it."""
         return self._claims.get(key, {}).values()

@@ -15,7 +15,7 @@ import logging
 import math
 import random
 import re
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -28,6 +28,7 @@ from discovery.client.async_http import AsyncClient, Queued, Response, Unreachab
 from discovery.client.protocol import instance_path, path
 from discovery.client.renewal import Renewal
 from discovery.containers.model.desired import META_ENGINE, META_HOST, META_ID, META_NAME, Claim, Key
+from discovery.containers.model.messages import LeasedInstance
 from discovery.containers.tracker.plan import DIED, NO_CAUSE, Action, Cause, Planner, Registered, Remove, SetStatus
 from discovery.containers.tracker.registrar import REGISTRY_ERRORS, Registrar
 from discovery.containers.tracker.tasks import TrackerTasks
@@ -69,6 +70,7 @@ class Reconciler:
         predecessors: the previous trackers that were discovered by adopting their registrations.
         needs_sweep: set when the registry may have instances of exited containers that no task knows of.
         has_new_labels: set when a container with Traefik labels has been registered.
+        on_unrenewed: called when a batch of heartbeats has reached no leader.
 
     Args:
         host: the host name stored in this tracker's registrations.
@@ -83,6 +85,7 @@ class Reconciler:
         self.predecessors: set[Predecessor] = set()
         self.needs_sweep = asyncio.Event()
         self.has_new_labels = asyncio.Event()
+        self.on_unrenewed: Callable[[], None] = lambda: None
         self._environment = environment
         self._client = client
         self._registrar = Registrar(client, tasks)
@@ -373,11 +376,18 @@ class Reconciler:
                 lost: set[Key] | None = await self._renew(due := due[:HEARTBEAT_BATCH_MAX])
             except REGISTRY_ERRORS as error:
                 self.report_failure(error)
+                self.on_unrenewed()
                 lost = None
             for key, renewal in due:
                 renewal.schedule(now, ok=lost is not None)
                 if lost and key in lost:
                     self._mark_lost(key, renewal.lease)
+
+    def accurate_leases(self) -> Iterator[tuple[Registered, LeasedInstance]]:
+        """Yield the registrations that may be renewed even while no change can reach the registry."""
+        for key, renewal in self._renewals.items():
+            if renewal.lease and self.planner.is_accurate(key):
+                yield self.planner.registered[key], LeasedInstance(key, renewal.lease, renewal.ttl_s)
 
     async def renew_last(self) -> None:
         """Renew all leases before this tracker or its daemon stops, so that the next one has the whole TTL to start."""

@@ -207,6 +207,11 @@ class EngineWatcher(Reader):
             if self.is_visible(id):
                 yield self.running[id].pid, claims
 
+    def processes(self) -> Iterator[tuple[Container, int]]:
+        """Yield each running container whose pid is valid here, with the identity of its process."""
+        for id, watch in self._watches.items():
+            yield self.running[id], watch.identity
+
     def is_visible(self, id: str) -> bool:
         """Return whether a running container's pid is valid here."""
         return id in self._watches

@@ -21,7 +21,7 @@ import msgspec
 from aiohttp import hdrs
 
 from discovery.api.edge.upstream import Reply, Request, Upstream
-from discovery.api.request.context import AGENT_HELD, AGENT_LOCK
+from discovery.api.request.context import AGENT_HELD, AGENT_LOCK, AGENT_RENEWAL
 from discovery.base.access import trust
 from discovery.base.command import PortState
 from discovery.base.conditions import Condition
@@ -166,6 +166,8 @@ class ClusterClient:
         if not agent.ephemeral:
             del fields["ephemeral"]  # nodes of the previous release refuse the field
         headers: dict[str, str] = {AGENT_LOCK: fields.pop("lock"), AGENT_HELD: self._standing.held(time.monotonic())}
+        if renewal := fields.pop("renewal"):
+            headers[AGENT_RENEWAL] = renewal
         try:
             reply = await self._send("PUT", f"/api/v1/agents/{agent.name}", msgspec.json.encode(fields), headers)
         except Conflict:

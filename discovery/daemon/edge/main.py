@@ -152,7 +152,8 @@ class Edge:
         # The level is unknown at first. A wrong guess costs only a refusal, and the right one saves two writes.
         is_cluster_older = 0 < self._replica.level < feature_levels.EPHEMERAL_EDGES
         is_ephemeral = self._settings.config.edge.ephemeral and not is_cluster_older
-        return msgspec.structs.replace(self._client_files.describe(self._own.agent), ephemeral=is_ephemeral)
+        described = self._client_files.describe(self._own.agent).at_level(self._replica.level)
+        return msgspec.structs.replace(described, ephemeral=is_ephemeral)
 
     def _follow_promotions(self) -> None:
         """Tell the cluster what the kernel has installed, and which active hosts a rebuild may have lost."""

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
+import aiohttp
 import msgspec
 
 from discovery.base import conditions
@@ -31,6 +32,7 @@ SILENT_S_MAX: Final = 20.0
 CALLERS_S_MAX: Final = 5.0  # enough for a restart of the process
 BYE_S_MAX: Final = 2.0
 RETRY_S: Final = 5.0
+REQUEST_TIMEOUT_S: Final = 2.5
 SHORT_LIVES_MAX: Final = 4  # in a row; an upgrade of the package restarts the process several times
 STARTING: Final = Condition("tracker", "is starting its container tracker", "wait a few seconds", "advice")
 EXITING: Final = Condition(
@@ -45,7 +47,8 @@ SILENT: Final = Condition(
 )
 SILENT_OVERLAY: Final = Condition(
     "overlay",
-    "has a container process that does not respond, so its containers leave DNS and new ones are not on the network",
+    "has a container process that does not respond, so new containers are not on the network, "
+    "and replicas that other hosts can replace leave DNS",
     f"see {overlay_files.LOG_HINT} for the cause, and run `discovery overlay add` on it",
 )
 
@@ -77,6 +80,7 @@ class ContainerLink:
         self._reported: tuple[Condition, ...] = (STARTING,)
         self._reported_at = time.monotonic()
         self._connection: asyncio.StreamWriter | None = None
+        self._token = ""
         self._short_lives = 0
         self._serving = asyncio.Lock()
         self._may_stop = asyncio.Event()
@@ -100,10 +104,20 @@ class ContainerLink:
         if not self._settings.tracker_socket:
             return
         yield from self._socket_errors or self._saved_projects.conditions or self._saved_names.conditions
-        if time.monotonic() - self._reported_at < SILENT_S_MAX:
+        if self.silent_s < SILENT_S_MAX:
             yield from self._reported
         else:
             yield SILENT_OVERLAY if self._has_overlay else SILENT
+
+    @property
+    def silent_s(self) -> float:
+        """The time since the last status."""
+        return time.monotonic() - self._reported_at
+
+    @property
+    def has_callers(self) -> bool:
+        """Whether :attr:`names` has the callers."""
+        return self._silence is not None
 
     @property
     def names(self) -> HostNames:
@@ -149,6 +163,8 @@ class ContainerLink:
         if not self._settings.tracker_socket:
             return
         self._reported_at = time.monotonic()
+        if self._settings.config.http.anonymous != "operate":
+            self._token = client_tls.read_token(self._data_dir / LOCAL_TOKEN_FILE, "")
         while True:
             with contextlib.ExitStack() as stack:
                 try:
@@ -166,6 +182,18 @@ class ContainerLink:
                     await asyncio.gather(self._saved_projects.run(), self._saved_names.run())
             await asyncio.sleep(RETRY_S)
 
+    async def request(self, method: str, path: str, query: Mapping[str, str] | None = None, body: object = None) -> int:
+        """Send a request in place of the process, and return its status. Raises OSError, aiohttp.ClientError."""
+        headers = {"Authorization": f"Bearer {self._token}"} if self._token else {}
+        timeout = aiohttp.ClientTimeout(REQUEST_TIMEOUT_S)
+        with short_path(self._directory) as directory:
+            connector = aiohttp.UnixConnector(str(directory / API_SOCKET))
+            async with (
+                aiohttp.ClientSession(connector=connector, headers=headers, timeout=timeout) as session,
+                session.request(method, f"http://127.0.0.1/api/v1/{path}", params=query, json=body) as response,
+            ):
+                return response.status
+
     async def say_bye(self) -> None:
         """Have the process renew its leases, so that they have their whole TTL for the time without this daemon."""
         if self._serving.locked():
@@ -182,9 +210,7 @@ class ContainerLink:
         self._disconnect()  # a predecessor that hangs
         self._connection = writer
         async with self._serving:
-            needs_token = self._settings.config.http.anonymous != "operate"
-            token = client_tls.read_token(self._data_dir / LOCAL_TOKEN_FILE, "") if needs_token else ""
-            self.link.send(Greeting(self._tracker_settings, token, self._names.without_callers()))
+            self.link.send(Greeting(self._tracker_settings, self._token, self._names.without_callers()))
             connected_at = time.monotonic()
             await self.link.serve(reader, writer)
             was_short = time.monotonic() - connected_at < SILENT_S_MAX

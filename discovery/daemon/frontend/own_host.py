@@ -13,17 +13,19 @@ import discovery
 from discovery.base import conditions, limits, model
 from discovery.base.config.addresses import WILDCARDS, is_wildcard, split_address
 from discovery.base.naming.environments import namespace_in
-from discovery.base.reserved_keys.agents import AgentInfo
+from discovery.base.reserved_keys.agents import AgentInfo, renewal_digest
 from discovery.base.system import host
 from discovery.base.system.tasks import BackgroundTasks
 from discovery.base.traffic.hosts import NetworkedHost
-from discovery.base.traffic.projects import ContainerService
+from discovery.base.traffic.projects import CallerGroup, ContainerService
 from discovery.base.validation.address_rules import canonical_host, host_rule
 from discovery.cluster.registry.agent_directory import AgentDirectory
 from discovery.cluster.registry.served import ServedRegistry
 from discovery.containers.model import host_names
 from discovery.containers.model.messages import Answering
 from discovery.containers.network.daemon.address_installer import AddressInstaller
+from discovery.daemon.frontend import renewal_pass
+from discovery.daemon.frontend.container_keeper import ContainerKeeper
 from discovery.daemon.frontend.container_link import ContainerLink, OnDoubts
 from discovery.daemon.frontend.own_addresses import AddressWatch
 from discovery.daemon.frontend.own_network import NetworkWatch
@@ -59,17 +61,19 @@ class OwnHost:
     ) -> None:
         self._settings = settings
         self._registry = registry
-        self.agent = describe_agent(settings)
+        data_dir = Path(settings.config.data_dir)
+        self._renewal_key = renewal_pass.load_key(data_dir) if settings.config.containers.overlay else ""
+        renewal = renewal_digest(self._renewal_key) if self._renewal_key else ""
+        self.agent = msgspec.structs.replace(describe_agent(settings), renewal=renewal)
         self.on_agent: Callable[[AgentInfo], None] = lambda agent: None
         self._on_new_network = on_new_network
         self._network = NetworkWatch(settings.config, dns_addresses(settings))
         self.containers = ContainerLink(settings, on_doubts, self._refresh_network, self._on_tracker_report)
+        self._keeper = ContainerKeeper(data_dir, self.containers, registry, self._refresh_network)
         self._has_tracker_report = False
         self.has_current_addresses = asyncio.Event()
         self.has_current_addresses.set()
-        self.addresses = AddressWatch(
-            Path(settings.config.data_dir), lambda: self.agent, lambda: registry.store, is_copy
-        )
+        self.addresses = AddressWatch(data_dir, lambda: self.agent, lambda: registry.store, is_copy)
         self.installer = AddressInstaller(settings.config, registry, self.containers.link, self._refresh_network)
         parts = (self._network, self.containers, self.addresses, self.installer)
         registry.conditions += [self._conditions, *(part.conditions for part in parts)]
@@ -87,6 +91,10 @@ class OwnHost:
         tasks.spawn("service addresses", self.installer.run())
         if self._settings.config.containers.overlay:
             tasks.spawn("name server", self._take_back_queries())
+            tasks.spawn("container keeper", self._keeper.run())
+        if self._renewal_key:
+            offer = renewal_pass.offer(self._settings.config, self._registry, self.containers.link, self._renewal_key)
+            tasks.spawn("renewal pass", offer)
 
     async def _take_back_queries(self) -> None:
         """Tell the container process when the containers no longer need a stand-in for their name server."""
@@ -114,12 +122,17 @@ class OwnHost:
         for_workers = msgspec.structs.replace(
             own,
             project_callers=self.containers.names.project_callers(containers.engines),
-            caller_projects=self.containers.names.callers(containers.engines) if containers.private_projects else {},
+            caller_projects=self._callers() if containers.private_projects else {},
             awaits_tracker=not self.has_current_addresses.is_set(),
         )
         self._registry.hub.set_own_host(for_workers)
         self.addresses.note(agent.address)
         self.on_agent(agent)
+
+    def _callers(self) -> dict[str, CallerGroup]:
+        if self.containers.has_callers:
+            return self.containers.names.callers(self._settings.config.containers.engines)
+        return self._keeper.callers()
 
     def _refresh_network(self) -> None:
         previous = self.agent

@@ -53,7 +53,9 @@ class NodeAgent:
         self.loop.wake()
 
     def _describe(self) -> AgentInfo | None:
-        return self._files.describe(self._agent) if self._registry.store.history else None
+        if not self._registry.store.history:
+            return None
+        return self._files.describe(self._agent).at_level(self._registry.level)
 
     # Transport
 

@@ -168,7 +168,7 @@ class SimEngine:
                 run.watchers.remove(notify)
 
         run.watchers.append(notify)
-        return SimpleNamespace(close=close, fd=-1, oom_kills=SimpleNamespace(count=lambda: 0))
+        return SimpleNamespace(close=close, fd=-1, identity=pid, oom_kills=SimpleNamespace(count=lambda: 0))
 
     # The client
 

@@ -8,13 +8,14 @@ import pytest
 from msgspec.structs import replace
 
 from discovery.api import auth
+from discovery.api.request.context import AGENT_RENEWAL
 from discovery.base import feature_levels, limits
 from discovery.base.access import host_tokens
 from discovery.base.command import Deregister, DropToken, Put, PutToken, Stage, Switch
 from discovery.base.credentials import tokens
 from discovery.base.model import lease_text
 from discovery.base.reserved_keys import edge_keys
-from discovery.base.reserved_keys.agents import FILE_CLIENT, SETTINGS_KEY, liveness_key
+from discovery.base.reserved_keys.agents import FILE_CLIENT, SETTINGS_KEY, liveness_key, renewal_digest
 from discovery.cluster.feed import edge_frames
 from discovery.daemon.node.setting_defaults import SettingDefaults
 from discovery.host.agent import entries
@@ -27,6 +28,7 @@ pytestmark = pytest.mark.usefixtures("agent_scope")
 REGISTER = "/v1/agent/service/register"
 NATIVE = "/api/v1/namespaces/default/services/web/instances/a"
 WEB = Name("service", "web")
+CONTAINER = {"container.id": "0123456789ab"}
 OWN_ADDRESS, OTHER_ADDRESS = "10.0.0.1", "10.0.0.99"
 
 
@@ -117,6 +119,52 @@ async def test_joined_token_is_bound_with_a_long_id_and_after_a_rotation(site):
     site.tokens[name] = (await site.send("admin", "POST", f"/api/v1/tokens/{name}/rotate", {})).json["token"]
     for other, status in ((agent, 200), (agent + "w", 403)):
         assert (await site.send(name, "PUT", f"/api/v1/agents/{other}", {"address": "10.0.0.8"})).status == status
+
+
+class TestRenewalKey:
+    """The container process of w1 has the key "secret"."""
+
+    @pytest.fixture
+    async def renew(self, site, monkeypatch):
+        """Return a function that renews an instance on each edge, and returns the status and those that were."""
+        own, headers = "joined-edge-w1", {AGENT_RENEWAL: renewal_digest("secret")}
+        await site.send(own, "PUT", "/api/v1/agents/w1", {"address": OWN_ADDRESS, "record": "r"}, headers)
+        items = []
+        for id, host, meta in (("own", "w1", CONTAINER), ("other", "w2", CONTAINER), ("process", "w1", {})):
+            body = {"address": OWN_ADDRESS, "host": host, "meta": meta}
+            response = await site.send("admin", "PUT", NATIVE.removesuffix("a") + id, body)
+            items.append(["default", "web", id, response.json["lease"]["id"]])
+        renewed = []
+
+        async def heartbeat(beats):
+            renewed.extend(beat[2] for beat in beats)
+
+        async def renew(key="secret", agent="w1"):
+            path = f"/api/v1/agents/{agent}/containers/heartbeats"
+            return (await site.client.request("POST", path, {"key": key, "instances": items})).status, renewed
+
+        monkeypatch.setattr(site.registry, "heartbeat", heartbeat)
+        return renew
+
+    async def test_renews_only_the_containers_of_its_host(self, renew):
+        assert await renew() == (204, ["own"])
+
+    @pytest.mark.parametrize(("key", "agent"), [("wrong", "w1"), ("secret", "w2"), ("", "w2"), ("secret", "unknown")])
+    async def test_must_be_that_of_the_agent(self, renew, key, agent):
+        assert await renew(key, agent) == (403, [])
+
+    async def test_ends_with_the_token_of_the_edge(self, site, renew):
+        await site.registry.write(DropToken("joined-edge-w1"))
+        assert await renew() == (403, [])
+
+    async def test_ends_some_time_after_the_agent_has_failed(self, renew, monkeypatch):
+        monkeypatch.setattr(limits, "DAEMON_AWAY_S_MAX", 0)
+        assert await renew() == (403, [])
+
+    async def test_is_not_stored_until_all_nodes_are_upgraded(self, site):
+        site.registry.level = feature_levels.FLOOR
+        await site.send("shared", "PUT", "/api/v1/agents/w3", {"address": "10.0.0.3"}, {AGENT_RENEWAL: "digest"})
+        assert b"renewal" not in site.registry.store.key("consul/node/w3").value
 
 
 async def test_edge_marks_only_the_ports_of_its_own_instances(site):
