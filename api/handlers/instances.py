@@ -107,7 +107,11 @@ async def put(call: Call) -> web.StreamResponse:
     if registration.join:
         await call.require_lease(registration.join)
     command = await register_command(call, registration, call.lease_option(), call.number("if_revision"))
-    result = await senders.register(call, command)
+    try:
+        result = await call.write(command)
+    except HolderConflict:
+        await senders.note_registration(call, command)
+        raise
 
     # With an idempotency key, the result may be that of an earlier request, so the lease may not have its full TTL.
     renewed = not command.join and not call.has_idempotency_key

@@ -63,9 +63,11 @@ def sender_of(call: Call, stamp: int = 0) -> Sender:
 def registering(call: Call) -> Sender:
     """Return the client of a native registration. Raises InvalidInput."""
     value = call.request.headers.get(NEW_PROCESS)
-    if value is not None and value.lower() not in ("true", "false"):
+    if value is None:
+        return Sender(source_of(call))
+    if value.lower() not in ("true", "false"):
         codec.reject(str(NEW_PROCESS), "must be true or false", value)
-    return Sender(source_of(call), is_new=value is not None and value.lower() == "true")
+    return Sender(source_of(call), is_new=value.lower() == "true")
 
 
 def now_ms() -> int:
@@ -149,16 +151,12 @@ async def note(call: Call, command: NoteRival) -> None:
             await call.registry.write(command, actor=call.actor)
 
 
-async def register(call: Call, command: Register) -> Written:
-    """Apply a client's registration. Raises HolderConflict if it must leave the instance to another process."""
-    try:
-        return await call.write(command)
-    except HolderConflict:
-        if command.sender is not None:
-            spec = command.instance
-            names = (spec.namespace, spec.service, spec.id)
-            await note(call, NoteRival(*names, command.sender, addresses=spec.addresses, ports=spec.ports))
-        raise
+async def note_registration(call: Call, command: Register) -> None:
+    """Record a registration that had to leave the instance to another process."""
+    if command.sender is not None:
+        spec = command.instance
+        names = (spec.namespace, spec.service, spec.id)
+        await note(call, NoteRival(*names, command.sender, addresses=spec.addresses, ports=spec.ports))
 
 
 async def deregister(call: Call, command: Deregister) -> Written:

@@ -78,10 +78,10 @@ async def register(call: Call) -> web.StreamResponse:
             await call.write(SetHold(*_location(call), "drain", "expect"))
             if record is not None:  # naming a lease keeps the drain; for an absent instance, it would hide a crash
                 command = replace(command, holder=command.holder or _LOST_LEASE)
-        result = await senders.register(call, command)
+        await call.write_and_wait(command)
     except HolderConflict:
+        await senders.note_registration(call, command)
         return _unchanged(call, 204)
-    await call.registry.visible(result)
     return call.responses.build(204, None, "")
 
 

@@ -5,11 +5,10 @@ Failure texts are replicated state and must not change.
 
 from msgspec.structs import replace
 
-from discovery.base import feature_levels, holders
+from discovery.base import feature_levels, holders, limits
 from discovery.base.command import Deregister, Failure, NoteRival, Register, Result, Sender, SetStatus
 from discovery.base.model import InstanceRecord, Registrant, lease_text
 from discovery.cluster.store.apply.context import ApplyContext
-from discovery.cluster.store.apply.intents import names_of
 
 
 def sender_of(ctx: ApplyContext, command: Register | Deregister | SetStatus) -> Sender | None:
@@ -54,10 +53,12 @@ def take_over(
     if sender is None:  # an edit of the stored instance, or a sync's copy
         return None if old is None or command.instance.is_mirrored else old.registrant
     table = ctx.tables.rivals
-    names = names_of(command.instance)
-    before = table.of(names)
+    spec = command.instance
+    names = (spec.namespace, spec.service, spec.id)
+    before = table.by_instance.get(names, ())
     registrant, rivals = holders.after_registration(old, before, command, sender, ctx.wall_ms)
-    if old is None and table.is_incomplete(ctx.wall_ms) and holders.is_own_address(sender.source, command.instance):
+    follows_rebuild = table.rebuilt_ms > 0 and ctx.wall_ms - table.rebuilt_ms < limits.RIVAL_SILENCE_MS
+    if old is None and follows_rebuild and holders.is_own_address(sender.source, spec):
         registrant = replace(registrant, doubt="restored")  # a process that nobody remembers may have had the ID
     if rivals != before:
         table.put(names, rivals)

@@ -48,10 +48,6 @@ class Rivals:
         """Take the time of the last rebuild from a snapshot."""
         self.rebuilt_ms = max(rows, default=0)
 
-    def is_incomplete(self, now_ms: int) -> bool:
-        """Return whether processes from before a rebuild may not have sent a request yet."""
-        return now_ms - self.rebuilt_ms < limits.RIVAL_SILENCE_MS and self.rebuilt_ms > 0
-
     def heard_since(self, time_ms: int) -> Iterator[Names]:
         """Yield the instances of which a rival may have been heard since a time."""
         for names, rivals in self.by_instance.items():
