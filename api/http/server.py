@@ -43,6 +43,7 @@ from discovery.cluster.raft.protocol.status import CertificateStatus
 logger: Final = logging.getLogger(__name__)
 
 SWEEP_S: Final = 0.5  # interval between timeout checks
+WAIT_SAMPLE: Final = 16  # one in so many new connections is asked how long it has waited
 DEFERRED_BYTES_MAX: Final = 8192  # the time to write a larger response must count against the read budget
 
 Handler = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
@@ -418,6 +419,7 @@ class Server(web.Server):
         peers: connections by client.
         refused: connections rejected or closed because of a limit or timeout.
         certificate: returns the status of the server certificate, if any, for ``/metrics``.
+        on_wait: learns how long new connections wait, from a sample of them.
         on_shutdown: called after the last connection has closed.
     """
 
@@ -437,6 +439,8 @@ class Server(web.Server):
         self.connection_count = 0
         self.refused = 0
         self.certificate: Callable[[], CertificateStatus | None] = lambda: None
+        self.on_wait: listeners.OnWait = lambda seconds: None
+        self._admitted = 0
         self.on_shutdown: Final[list[Callable[[], Awaitable[None]]]] = []
         self.is_draining = False
         self._flushes: list[Callable[[], None]] = []
@@ -480,6 +484,9 @@ class Server(web.Server):
         self.connection_count += 1
         self.peers.setdefault(connection.peer, {})[connection] = None
         self.expect_head(connection)
+        self._admitted += 1
+        if self._admitted % WAIT_SAMPLE == 0 and connection.transport is not None:
+            self.on_wait(listeners.waited_s(connection.transport.get_extra_info("socket")))
 
     def _make_space(self, connection: Connection) -> bool:
         """Return whether a new connection fits, after closing at most one other."""
@@ -635,7 +642,7 @@ class Runner(web.ServerRunner):
     async def listen(self, bound: socket, ssl_context: SSLContext | None) -> None:
         """Accept connections on ``bound``."""
         assert self.server is not None
-        for listener in await listeners.listen(bound, self.server, ssl_context):
+        for listener in await listeners.listen(bound, self.server, ssl_context, self.server.on_wait):
             await _Site(self, listener).start()
 
     @property

@@ -12,9 +12,12 @@ import itertools
 import json
 import os
 import re
+import socket
+import ssl
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 import uvloop
@@ -31,6 +34,8 @@ from discovery.integrations.envoy.xds import grpc
 from discovery.integrations.envoy.xds.messages import ENDPOINTS
 from discovery.integrations.envoy.xds.server import AGGREGATED
 from harness.cluster.nodes import Cluster, Node, free_port
+from harness.cluster.pressure import cpu_limit
+from harness.cluster.secured import SecuredCluster
 from harness.waiting import eventually
 
 pytestmark = pytest.mark.long
@@ -224,3 +229,27 @@ def test_read_storm_causes_no_election_and_no_wrong_expiry(
         assert not {count.error for count in counts if count.failed}
         assert 0 < expiry_s <= TTL_S + 1
     assert terms(populated) == before
+
+
+def client_hello() -> bytes:
+    outgoing = ssl.MemoryBIO()
+    with contextlib.suppress(ssl.SSLWantReadError):
+        ssl.create_default_context().wrap_bio(ssl.MemoryBIO(), outgoing, server_hostname="localhost").do_handshake()
+    return outgoing.read()
+
+
+@pytest.mark.parametrize("role", ["leader", "follower"])
+def test_heartbeat_behind_the_handshakes_of_a_storm_keeps_its_instance(
+    tmp_path: Path, print_result: Callable[[str], None], role: str
+) -> None:
+    raise_file_limit()
+    hello = client_hello()
+    with contextlib.ExitStack() as stack, ThreadPoolExecutor(1) as pool:
+        cluster = stack.enter_context(contextlib.closing(SecuredCluster(tmp_path, size=3))).start().cluster
+        node = cluster.leader() if role == "leader" else cluster.followers()[0]
+        assert node.register("big", "alive", "10.2.0.1", ttl=TTL_S).status == 201
+        heartbeats = pool.submit(keep_alive, node, "alive", time.monotonic() + 3 * TTL_S)
+        stack.enter_context(cpu_limit([node.node_process()], 0.15))
+        for _ in range(CLIENTS):
+            stack.enter_context(socket.create_connection((node.host, node.http_port))).sendall(hello)
+        print_result(f"handshakes, {role}: slowest heartbeat {heartbeats.result():.2f} s")

@@ -7,7 +7,7 @@
 4. The eviction *brake* keeps an expired lease if its service would fall below ``min_healthy``. Such a *braked* lease is
    *parked* (taken off the timers) until the service can lose it, ``brake_timeout`` passes, or it is renewed.
 
-*Lease time* is monotonic time without process stalls.
+*Lease time* is monotonic time without the stalls of the process and the cluster.
 """
 
 import asyncio
@@ -186,7 +186,7 @@ class Evictor:
         next_due = self._leadership.lessor.next_due()
         if next_due is not None:
             wait_s = min(wait_s, next_due - now)
-        if self._leadership.paused:  # the next deadline does not come closer
+        if self._leadership.stands_still:  # the next deadline does not come closer
             wait_s = max(wait_s, RETRY_S)
 
         self._wakeup.clear()

@@ -13,6 +13,8 @@ lazy from discovery.cluster.raft.admin import Admin
 logger: Final = logging.getLogger(__name__)
 
 TICK_S: Final = 0.05
+GRACE_AFTER_S: Final = 1.5
+"""A shorter stall makes no heartbeat time out, even with the half second that it takes to notice a stalled disk."""
 
 
 class Consensus(Protocol):
@@ -85,6 +87,7 @@ class Leadership:
         ready: this node is the leader and has applied the no-op of its term. Only then does the lessor have clocks.
         lessor: the lease clocks.
         paused: lease time stands still (:mod:`discovery.cluster.lease.pause`).
+        is_stalled: returns whether this node cannot confirm its leadership or write. Lease time then stands still too.
         evicted: the number of leases that this node has evicted as leader.
     """
 
@@ -95,7 +98,10 @@ class Leadership:
         self.ready = False
         self.lessor = Lessor()
         self.paused = False
+        self.is_stalled: Callable[[], bool] = lambda: False
         self.evicted = 0
+        self._was_stalled = False  # at the last tick
+        self._served_at = clock()  # when lease time was last read outside a stall
         self._clock = clock
         self._lease_clock = LeaseClock(clock())
         self._term_started = float("-inf")
@@ -113,8 +119,20 @@ class Leadership:
         return self._clock() - self._term_started
 
     def now(self) -> float:
-        """Return lease time: monotonic seconds without the periods in which the process was stalled."""
-        return self._lease_clock.now(self._clock(), self.paused)
+        """Return lease time: monotonic seconds without the periods in which the process or the cluster was stalled."""
+        monotonic = self._clock()
+        now = self._lease_clock.now(monotonic, self.paused or self._was_stalled)
+        # Checked here, because after a pause of the process an eviction may run before the next tick.
+        if monotonic - self._served_at >= GRACE_AFTER_S and self.ready:
+            self.lessor.excuse(now)
+        if not self._was_stalled:
+            self._served_at = monotonic
+        return now
+
+    @property
+    def stands_still(self) -> bool:
+        """Whether lease time does not advance at present."""
+        return self.paused or self._was_stalled
 
     @property
     def stalls(self) -> int:
@@ -128,11 +146,13 @@ class Leadership:
         """
         if self._tick_timer is None:
             self._stalls = self.stalls
+            self._served_at = self._clock()
             self._lease_clock = LeaseClock(self._clock())
             self._tick()
 
     def _tick(self) -> None:
         self.now()
+        self._was_stalled = self.is_stalled()
         self._tick_timer = asyncio.get_running_loop().call_later(TICK_S, self._tick) if self.ready else None
 
     def stop(self) -> None:

@@ -14,7 +14,9 @@ The replicated state holds leases and their TTLs. Deadlines exist only here, in 
    known. :meth:`Lessor.due` takes leases off the wheel. Each must then be put back (``still_due``, ``release``), kept
    by the eviction brake (``park``) or dropped (``forget``, ``demote``), or it would never expire.
 5. Time during which the process did not run (a pause, swapping) does not count: see :class:`LeaseClock`. Nor does time
-   during which clients reject its certificate (:mod:`discovery.cluster.lease.pause`).
+   during which it cannot confirm its leadership or write, or clients reject its certificate
+   (:mod:`discovery.cluster.lease.pause`).
+6. After a stall that has made heartbeats fail, each lease gets ``STALL_GRACE_S`` more until it is renewed.
 
 The data structure is a lazy timing wheel. A heartbeat only stores a float, and the lease is moved when its old bucket
 comes up. A second wheel, with buckets of one second, schedules the *checkpoints*: log entries with the remaining time
@@ -38,6 +40,7 @@ BUCKET_LEASES: Final = 1_000  # moving this many takes about a millisecond
 CHECKPOINT_AFTER_S_MAX: Final = 300.0
 CHECKPOINT_STEP_S: Final = 15.0
 CARRYOVER_GRACE_S: Final = 0.25  # for heartbeats that a leadership transfer delayed
+STALL_GRACE_S: Final = 5.0  # for edges and clients to end a failed attempt, back off and connect again
 _NO_BUCKET: Final = 0  # the lease is not on the wheel
 
 
@@ -144,6 +147,11 @@ class _Clock(msgspec.Struct, gc=False):
     def deadline(self) -> float:
         return self.renewed + self.ttl_ms / 1000
 
+    def due_at(self, stalled_at: float) -> float:
+        """Return the deadline, with the grace if the lease was not renewed since the last stall."""
+        deadline = self.renewed + self.ttl_ms / 1000
+        return deadline + STALL_GRACE_S if self.renewed <= stalled_at else deadline
+
 
 class _Cohort(msgspec.Struct):
     """Leases that get equal clocks at a promotion, because they have the same TTL and checkpoint."""
@@ -163,6 +171,7 @@ class Lessor:
         self._wheel = TimingWheel()
         self._checkpoint_wheel = TimingWheel()
         self._promoted = 0.0
+        self._stalled_at = -math.inf
         self.active = False
         self.is_awaited: Callable[[int, float], bool] = lambda id, now: False
         """Returns whether an overdue lease that nobody has renewed since the promotion must not expire yet."""
@@ -230,6 +239,7 @@ class Lessor:
         """Drop all clocks, because this node is not the leader."""
         self.active = False
         self._clocks = {}
+        self._stalled_at = -math.inf
         self.evicting.clear()
         self.checkpointed.clear()
         self.braked.clear()
@@ -238,9 +248,16 @@ class Lessor:
 
     def export(self, at: float) -> Iterator[tuple[int, int]]:
         """Demote, and return a lazy iterator over each lease's ID and the milliseconds from ``at`` to its deadline."""
-        clocks = self._clocks
+        clocks, stalled_at = self._clocks, self._stalled_at
         self.demote()
-        return ((id, max(0, math.ceil((clock.deadline() - at) * 1000))) for id, clock in clocks.items())
+        return ((id, max(0, math.ceil((clock.due_at(stalled_at) - at) * 1000))) for id, clock in clocks.items())
+
+    def excuse(self, now: float) -> None:
+        """Give every lease the grace, because the cluster has stalled until ``now``.
+
+        Graces do not add up, so a disk that stalls again and again cannot keep a dead instance forever.
+        """
+        self._stalled_at = now
 
     def shorten(self, remaining: Iterable[tuple[int, int]], now: float) -> None:
         """Apply the previous leader's :meth:`export`, counted from the promotion, to leases not renewed since then."""
@@ -367,7 +384,7 @@ class Lessor:
             work_max -= len(ids)
             for id in ids:
                 clock = self._clocks[id]
-                bucket = _bucket(clock.deadline())
+                bucket = _bucket(clock.due_at(self._stalled_at))
                 if bucket <= bucket_now and clock.inherited and self.is_awaited(id, now):
                     bucket = bucket_now + BUCKETS_PER_S  # ask again in a second
                 if bucket <= bucket_now:
@@ -393,7 +410,7 @@ class Lessor:
             if clock is None:
                 continue
             was_restarted = clock.version != due.version or clock.bucket != _NO_BUCKET
-            if not was_restarted and clock.deadline() <= now:
+            if not was_restarted and clock.due_at(self._stalled_at) <= now:
                 expired.append(due)
             else:
                 self._schedule(due.id, clock, now)

@@ -45,6 +45,7 @@ from discovery.base.reserved_keys.core_keys import NODES
 from discovery.base.system.tasks import BackgroundTasks
 from discovery.cluster.feed.frames import Sample
 from discovery.cluster.feed.server import FeedHub
+from discovery.cluster.lease.backlog import Backlog
 from discovery.cluster.lease.carryover import Carryover
 from discovery.cluster.lease.checkpoints import Checkpointer
 from discovery.cluster.lease.evictions import Evictor
@@ -132,6 +133,7 @@ class Registry:
         self._catch_up_check: asyncio.Handle | None = None
         self._was_reverted = False
         self._was_lagging = False
+        self._is_behind = False  # then this node refuses writes, and the heartbeats of edges
         self._freshness_timer: asyncio.Handle | None = None
 
         self.waiting = ChangeNotifier(lambda: self.store)
@@ -146,12 +148,14 @@ class Registry:
     def attach(self, raft: Consensus) -> None:
         """Connect the registry to Raft. Call this before Raft starts."""
         self._raft = raft
+        self.lead.is_stalled = lambda: self._is_behind or raft.is_stalled()
         self.evictions = Evictor(raft, self.lead, self._tasks, self._wall_ms, lambda: self.store)
         self.checkpoints = Checkpointer(raft, self.lead, self._tasks)
         self._remaining = RemainingTimes(raft, self.lead, self._clock)
         self._heartbeats = HeartbeatService(
             raft, self.lead, lambda: self.store, self.evictions, self.checkpoints, self._remaining
         )
+        self.backlog = Backlog(raft, self.lead, self._clock)
         self._carryover = Carryover(raft, self.lead, self._tasks, lambda: self.store, self.evictions)
 
         self.traefik = TraefikBoard(raft, lambda: self.store, self._clock)
@@ -379,6 +383,8 @@ class Registry:
         """Tell the DNS workers whether the state is current, and again as soon as that may change."""
         is_current = self.has_leader()
         staleness_ms = self.staleness_ms()
+        # A new leader's state counts as old until its first round. Its leases have their full TTL anyway.
+        self._is_behind = not is_current and self.lead.term_age_s() >= limits.STALE_AFTER_S
         self.hub.publish_state(is_current, 0 if is_current else staleness_ms, has_age=self._freshness.has_age())
 
         if self._freshness_timer is not None:

@@ -9,6 +9,7 @@ from discovery.base.command import Checkpoint, Deregister, Evict, Grant, Put, Se
 from discovery.base.errors import NotApplied, NotFound, OutcomeUnknown
 from discovery.base.model import Service
 from discovery.cluster.lease import checkpoints, heartbeats
+from discovery.cluster.lease.lessor import STALL_GRACE_S
 from harness.commands import leased
 
 A = ("default", "web", "a")
@@ -531,3 +532,59 @@ def test_one_batch_of_checkpoints_is_written_per_second(node, monkeypatch):
     assert sizes(node, Checkpoint) == [2, 2, 1]
     node.wait(1)
     assert sizes(node, Checkpoint) == [2, 2, 1, 2]
+
+
+# Stalls of the cluster
+
+
+def stall(node, seconds):
+    node.stalled = True
+    node.wait(seconds)
+    node.stalled = False
+
+
+@pytest.mark.parametrize(("stall_s", "left_s"), [(1, 2), (2, 2 + STALL_GRACE_S), (600, 2 + STALL_GRACE_S)])
+def test_stall_does_not_count_against_a_lease_and_a_long_one_adds_the_grace(node, stall_s, left_s):
+    node.apply(leased("a", 3_000))
+    node.wait(1)
+    stall(node, stall_s)
+    node.wait(left_s - 0.1)
+    assert ids(node) == {"a"}
+    node.wait(0.3)
+    assert not ids(node)
+
+
+def test_heartbeat_after_a_stall_ends_the_grace(node):
+    node.apply(leased("a", 3_000))
+    stall(node, 10)
+    node.wait(0.2)
+    node.finish(node.beat("a"))
+    node.wait(3.1)
+    assert not ids(node)
+
+
+def test_disk_that_stalls_again_and_again_keeps_no_dead_instance_forever(node):
+    node.apply(leased("a", 3_000))
+    for _ in range(20):
+        stall(node, 3)
+        node.wait(0.5)
+    assert not ids(node)
+
+
+@pytest.mark.parametrize(("waited_s", "grace_s"), [(0.5, 0), (1.5, STALL_GRACE_S)])
+def test_late_connections_at_the_leader_delay_an_expiry_only_by_the_grace(node, waited_s, grace_s):
+    node.apply(leased("a", 3_000))
+    for _ in range(round((2.9 + grace_s) * 10)):
+        node.loop.run(node.registry.backlog.note_wait, waited_s)
+        node.wait(0.1)
+    assert ids(node) == {"a"}
+    node.wait(0.3)
+    assert not ids(node)
+
+
+def test_late_connections_at_a_follower_give_the_grace_too(node, follower):
+    node.apply(leased("a", 3_000))
+    follower.loop.run(follower.registry.backlog.note_wait, 1.5)
+    follower.deliver(node)
+    node.wait(2.9 + STALL_GRACE_S)
+    assert ids(node) == {"a"}
