@@ -35,6 +35,7 @@ import discovery
 from discovery.base.errors import ConfigError
 from discovery.base.system import liveness, process, shared_range, syscalls
 from discovery.base.system import log as logs
+from discovery.base.system.loop_lag import LoopLag
 from discovery.base.system.socket_keeper import Depositor
 from discovery.cluster.feed import frames
 from discovery.dns import mounted
@@ -61,6 +62,7 @@ from discovery.dns.zone.origin import Origin
 from discovery.dns.zone.settings import DnsSettings
 from discovery.dns.zone.zone import Zone
 lazy from discovery.dns.forward.handler import ForwardHandler
+lazy from discovery.dns.server.watched_files import WatchedFiles
 lazy from discovery.dns.transport.encrypted import EncryptedListeners
 
 logger: Final = logging.getLogger("discovery.dns.worker")  # not __main__
@@ -168,6 +170,10 @@ class Worker:
             # Imported late, so that only workers with a TLS or HTTPS listener load OpenSSL.
             self.encrypted = EncryptedListeners(self.loop, time.monotonic, settings, options.tls_fd, options.https_fd)
 
+        self._files: WatchedFiles | None = None
+        if settings.forward or settings.tsig_keys or self.encrypted is not None:
+            self._files = WatchedFiles(settings, with_certificate=self.encrypted is not None)
+        self._lag = LoopLag()
         self.udp: list[UdpSocket] = []
         self._depositor = None if settings.keeper_fd is None else Depositor(settings.keeper_fd)
         self._stopping = False
@@ -243,6 +249,7 @@ class Worker:
     def _run_periodic_tasks(self) -> None:
         """Show that the worker is alive, run timeouts, reload changed files, and report the metrics."""
         self._reported_age = (self.responder.stale, self.responder.is_expired)
+        self._lag.note(self._report_at, time.monotonic())
         self._report_at = time.monotonic() + REPORT_INTERVAL_S
         self._liveness.touch()
         if os.getppid() != self._parent:
@@ -254,13 +261,17 @@ class Worker:
         self._follow_site_clients()
         if self._query_log is not None:
             self._query_log.admit(0)  # reports what was skipped before a pause
+        if self._files is not None and self._files.have_changed():
+            self._reload_files()
+        self.feed.report(self._samples())
+
+    def _reload_files(self) -> None:
         if self.primary is not None:
             self.primary.reload()
         if self.forwarding is not None:
             self.forwarding.reload()
         if self.encrypted is not None:
             self.encrypted.tick()
-        self.feed.report(self._samples())
 
     def _follow_site_clients(self) -> None:
         """Update the lists of clients that include the default."""
@@ -384,6 +395,8 @@ class Worker:
             "dns_stale": int(responder.stale),
             "dns_expired": int(responder.is_expired),
             "dns_revision": self.feed.revision,
+            "dns_loop_lag_seconds": self._lag.seconds,
+            "dns_log_dropped_lines_total": logs.queue.dropped,
         }
         forwarded = self.forwarding.samples() if self.forwarding is not None else ()
         encrypted = self.encrypted.samples() if self.encrypted is not None else ()

@@ -11,6 +11,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -20,6 +21,7 @@ from discovery.base.config.addresses import is_wildcard, listen_address
 from discovery.base.config.schema import AUTO, Config
 from discovery.base.errors import ConfigError
 from discovery.base.system import atomic_file, liveness, process, standby, syscalls
+from discovery.base.system.disk_thread import DiskThread
 from discovery.containers.model.settings import ChildSettings
 from discovery.supervisor.sockets import Sockets, bound_address, preferred_address
 
@@ -28,6 +30,7 @@ CommandLine = tuple[Sequence[str], Sequence[int]]
 Versions = dict[bytes, tuple[int, ...] | None]
 """The :class:`~discovery.base.system.file_changes.Version` of each file. The supervisor only passes them on."""
 
+SAVE_WAIT_S: Final = 5.0  # after that a reload fails, so a disk that is only slow must make it
 FEED_SOCKET: Final = "feed"
 TRACKER_SOCKET: Final = "news"  # the path of the directory leaves room for a socket name of four letters
 STATIC_FILE: Final = "static-records"
@@ -176,14 +179,6 @@ def spawn(arguments: Sequence[str], fds: Sequence[int], standby_fd: int | None =
     )
 
 
-def _save(path: Path, content: bytes) -> None:
-    """Replace a file that need not survive a reboot. Raises ConfigError."""
-    try:
-        atomic_file.write(path, content, mode=None, temporary=path.with_suffix(".new"), durable=False)
-    except OSError as error:
-        raise ConfigError(f"cannot save the static DNS records: {error}") from error
-
-
 class Launcher:
     """Builds the command lines of one supervisor's children."""
 
@@ -202,24 +197,33 @@ class Launcher:
         self.raft_address = config.raft.advertise or (preferred_address(sockets.raft) if sockets.raft else "")
         self.dns_address = preferred_address(sockets.dns)
         self._cookie_fd = _memfd(cookie_secret)
-        self._liveness = liveness.LivenessTable()
+        self.liveness = liveness.LivenessTable()
         self._static_file = directory / STATIC_FILE
         self._snapshot = b""
+        self._disk = DiskThread("static records")
         self.versions: Versions = {}
 
     def save_static_records(self, snapshot: bytes) -> bool:
         """Save the static records for the children. Return whether they have changed. Raises ConfigError."""
         has_changed = snapshot != self._snapshot or (bool(snapshot) and not os.path.exists(self._static_file))
         if snapshot and has_changed:
-            _save(self._static_file, snapshot)
+            self._save(self._static_file, snapshot)
         self._snapshot = snapshot
         return has_changed
 
     def save_versions(self, versions: Versions) -> None:
         """Save the versions of the hosts and zone files that were last read, valid or not. Raises ConfigError."""
         if versions or self.versions:
-            _save(self.directory / VERSIONS_FILE, msgspec.msgpack.encode(versions))
+            self._save(self.directory / VERSIONS_FILE, msgspec.msgpack.encode(versions))
         self.versions = versions
+
+    def _save(self, path: Path, content: bytes) -> None:
+        """Replace a file that need not survive a reboot. Raises ConfigError."""
+        write = partial(atomic_file.write, path, content, mode=None, temporary=path.with_suffix(".new"), durable=False)
+        try:
+            self._disk.run(write, SAVE_WAIT_S)
+        except OSError as error:
+            raise ConfigError(f"cannot save the static DNS records: {error}") from error
 
     def settings(self) -> dict[str, Any]:
         """Return the current DNS and log settings."""
@@ -246,7 +250,7 @@ class Launcher:
         module = "discovery.edge" if self.config.edge.follow else "discovery.node"
         raft = [sock.fileno() for sock in self.sockets.raft]
         arguments = (module, "--settings", _encode(settings))
-        return arguments, (*settings.http_fds, *settings.xds_fds, *raft, control_fd, self._liveness.fd)
+        return arguments, (*settings.http_fds, *settings.xds_fds, *raft, control_fd, self.liveness.fd)
 
     def worker(self, index: int, join: str, keeper_fd: int | None = None) -> CommandLine:
         """Return the command line of a DNS worker.
@@ -276,16 +280,16 @@ class Launcher:
         arguments += ["--pulse", self._liveness_argument(NODE_POSITION + 1 + index)]  # FD:POSITION
         if keeper_fd is not None:
             fds += (keeper_fd,)
-        return arguments, (*fds, *parked_fds, self._cookie_fd, self._liveness.fd)
+        return arguments, (*fds, *parked_fds, self._cookie_fd, self.liveness.fd)
 
     def _liveness_argument(self, position: int) -> str:
         """Clear a liveness timestamp for a new process, and return the argument that identifies it."""
-        self._liveness.clear(position)
-        return f"{self._liveness.fd}:{position}"
+        self.liveness.clear(position)
+        return f"{self.liveness.fd}:{position}"
 
     def silent_s(self, position: int, now: float) -> float:
         """Return the seconds since the process at a position of the liveness table last reported liveness."""
-        return self._liveness.silent_s(position, now)
+        return self.liveness.silent_s(position, now)
 
     def helpers(self) -> Mapping[str, CommandLine]:
         """Return the command lines of the helper processes by name, built from the current configuration."""

@@ -3,9 +3,9 @@
 This module decides when to start, stop or replace a child, and when to give up. :mod:`discovery.supervisor.children`
 tracks the processes.
 
-The supervisor must not fail, so it is minimal: one thread with a ``select`` loop over a signal pipe and the control
-channel, and no asyncio, HTTP, Raft or registry. It reaps orphans, so it can be PID 1 of a container. If it dies, the
-kernel kills its children (:func:`discovery.base.system.process.die_with_parent`).
+The supervisor must not fail, so it is minimal: a ``select`` loop over a signal pipe and the control channel, and no
+asyncio, HTTP, Raft or registry. Threads write its files and its log. It reaps orphans, so it can be PID 1 of a
+container. If it dies, the kernel kills its children (:func:`discovery.base.system.process.die_with_parent`).
 
 SIGTERM shuts down gracefully, SIGUSR2 upgrades to the installed version (:mod:`discovery.supervisor.upgrade`), and
 SIGHUP reloads the certificates and the configuration (:mod:`discovery.base.config.reload`). The node process asks for a
@@ -21,6 +21,7 @@ import signal
 import socket
 import time
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -31,6 +32,8 @@ from discovery import __version__
 from discovery.base.config.schema import Config
 from discovery.base.errors import ConfigError
 from discovery.base.system import log, log_file, process, sd_notify, syscalls
+from discovery.base.system.disk_thread import DiskThread
+from discovery.base.system.loop_lag import LoopLag
 from discovery.supervisor import launch, parked, upgrade, upgrade_status, watchdog
 from discovery.supervisor.child import Child, describe_exit
 from discovery.supervisor.children import Children
@@ -161,6 +164,8 @@ class Supervisor:
         )
         self._preflight: upgrade.Preflight | None = None
         self._rollout: upgrade.Rollout | None = None
+        self._lag = LoopLag()
+        self._rotation = DiskThread("log rotation")
         self._phase = "running"
         self._deadline: float | None = None
         self._stop_node_at: float | None = None
@@ -191,9 +196,10 @@ class Supervisor:
                 self._finish_drain()
                 self._enforce_deadline()
                 self._children.udp_keeper.expire(time.monotonic())
+                self._publish_metrics()
                 self._watchdog.poll(time.monotonic())
                 self._report_waiting()
-                log_file.rotate_if_full(Path(self._launcher.config.data_dir))
+                self._rotate_log()
         finally:
             self._kill_all()
             self._children.udp_keeper.release()
@@ -202,6 +208,14 @@ class Supervisor:
 
     def _finished(self) -> bool:
         return self._phase == "stopping" and not self._children.running()
+
+    def _publish_metrics(self) -> None:
+        self._lag.note(self._watchdog.due, time.monotonic())
+        self._launcher.liveness.publish(self._lag.seconds, log.queue.dropped)
+
+    def _rotate_log(self) -> None:
+        with contextlib.suppress(TimeoutError):
+            self._rotation.run(partial(log_file.rotate_if_full, Path(self._launcher.config.data_dir)))
 
     # Timers
 
@@ -463,6 +477,7 @@ class Supervisor:
         self._notifier.reloading("upgrading to the installed version")
         try:
             with process.blocked(*SIGNALS):
+                log.flush()
                 upgrade.reexec(handover)
         except OSError as error:
             self._progress.fail(f"cannot execute the installed version: {error}")
@@ -563,4 +578,10 @@ class Supervisor:
         self._notifier.ready(line)
         syscalls.release_free_memory()
         with contextlib.suppress(OSError):
-            print(line, flush=True)
+            DiskThread("ready line").run(partial(_print_after_log, line))
+
+
+def _print_after_log(line: str) -> None:
+    """Print a line once the log has all that led to it, for those who wait for the one and then read the other."""
+    log.flush()
+    print(line, flush=True)

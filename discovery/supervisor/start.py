@@ -72,6 +72,7 @@ def _execute_again(startup: main.Startup) -> None:
         for fd in (file.fileno(), startup.directory.fd):
             os.set_inheritable(fd, True)
         environment = os.environ | {STARTUP_VARIABLE: str(file.fileno())}
+        log.flush()
         os.execve(sys.executable, upgrade.command(), environment)  # noqa: S606 -- this process's own command line
 
 

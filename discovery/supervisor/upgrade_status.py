@@ -16,6 +16,7 @@ import msgspec
 
 from discovery.base.errors import NotFound, RegistryError, Unavailable
 from discovery.base.system import atomic_file
+from discovery.base.system.disk_thread import DiskThread
 from discovery.supervisor.child import Child
 
 logger: Final = logging.getLogger("discovery.supervisor")
@@ -60,6 +61,7 @@ class ProgressWriter:
         with contextlib.suppress(OSError, msgspec.MsgspecError):
             self._previous_version = msgspec.json.decode(self._path.read_bytes(), type=Progress).version
         self._last_written: Progress | None = None
+        self._disk = DiskThread("progress")
         self._last_error = ""
         self._started, self._refused, self._failed = counts
 
@@ -107,8 +109,9 @@ class ProgressWriter:
             return
         self._last_written = progress
         temporary = self._path.with_suffix(".new")
+        content = msgspec.json.encode(progress)
         with contextlib.suppress(OSError):
-            atomic_file.write(self._path, msgspec.json.encode(progress), mode=None, temporary=temporary, durable=False)
+            self._disk.run(lambda: atomic_file.write(self._path, content, None, temporary=temporary, durable=False))
 
 
 class Daemon(msgspec.Struct, frozen=True):

@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple, Self
 from discovery.base.credentials.node_only import refuse_services
 from discovery.base.credentials.pem_files import normalized
 from discovery.base.system import user_files
+from discovery.base.system.disk_thread import DiskThread
 
 CA_VARIABLE: Final = "DISCOVERY_CA_FILE"
 CERT_VARIABLE: Final = "DISCOVERY_CERT_FILE"
@@ -150,6 +151,7 @@ class ReloadingContext(ssl.SSLContext):
         self._files = files
         self._loaded = files.contents(), files.load()
         self._checked_at = time.monotonic()
+        self._disk = DiskThread("CA file")
 
     def refresh(self) -> None:
         """Load the files if they have changed. Raises OSError."""
@@ -166,13 +168,14 @@ class ReloadingContext(ssl.SSLContext):
         return self._loaded[1]
 
     def recent(self) -> ssl.SSLContext:
-        """Like :meth:`current`, but read the files at most once a second.
+        """Like :meth:`current`, for an event loop: read the files at most once a second, and in a thread.
 
         aiohttp pools connections by context. With this one, it reuses none that a dropped CA has authenticated.
         """
         if (now := time.monotonic()) - self._checked_at >= _RECHECK_S:
             self._checked_at = now
-            return self.current()
+            with contextlib.suppress(OSError):  # also if the disk hangs
+                self._disk.run(self.refresh)
         return self._loaded[1]
 
     def wrap_socket(self, *args: Any, **kwargs: Any) -> ssl.SSLSocket:

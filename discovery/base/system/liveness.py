@@ -1,8 +1,8 @@
 """Liveness timestamps in a shared memory page, which let the supervisor detect a hung child.
 
 A hung process neither exits nor closes anything, so its parent gets no signal. Instead, each child's main loop writes
-the monotonic time to its own position about once a second, and the parent polls the page. That is an inherited memfd,
-so nothing can block.
+the monotonic time to its own position at least once a second, and the parent polls the page. That is an inherited
+memfd, so nothing can block. The end of the page carries the supervisor's metrics the other way.
 """
 
 import contextlib
@@ -14,9 +14,10 @@ from typing import Final
 
 from discovery.base.system import syscalls
 
-INTERVAL_S: Final = 1.0  # how often a child updates its timestamp
 _NAME: Final = "pulses"  # the same in all releases, as is the layout of the page
 _STAMP: Final = struct.Struct("=d")
+_METRICS: Final = struct.Struct("=dQ")  # the supervisor's lag and dropped log lines; zeros from release 0.12
+_METRICS_OFFSET: Final = mmap.PAGESIZE - _METRICS.size
 
 
 class LivenessTable:
@@ -30,6 +31,10 @@ class LivenessTable:
     def clear(self, position: int) -> None:
         """Reset a timestamp for a new process."""
         _STAMP.pack_into(self._page, position * _STAMP.size, 0.0)
+
+    def publish(self, lag_s: float, dropped_lines: int) -> None:
+        """Leave the supervisor's metrics for the child that serves them."""
+        _METRICS.pack_into(self._page, _METRICS_OFFSET, lag_s, dropped_lines)
 
     def silent_s(self, position: int, now: float) -> float:
         """Return the seconds since a timestamp was updated, or 0 if it never was."""
@@ -66,6 +71,10 @@ class LivenessStamp:
             fd, position = map(int, argument.split(":"))
             self._page, self._offset = mmap.mmap(fd, mmap.PAGESIZE), position * _STAMP.size
             os.close(fd)
+
+    def supervisor_metrics(self) -> tuple[float, int]:
+        """Return what the supervisor has passed to :meth:`LivenessTable.publish`."""
+        return (0.0, 0) if self._page is None else _METRICS.unpack_from(self._page, _METRICS_OFFSET)
 
     def touch(self) -> None:
         """Record that the caller's loop is running."""

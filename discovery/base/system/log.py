@@ -3,6 +3,7 @@
 This module uses no third-party package, because the supervisor and the DNS workers import it. Pass structured fields
 in ``extra``: ``logger.info("peer connected", extra={"peer": "n2"})``. Nothing is redacted, so never log a secret.
 If the destination is systemd's journal, each line starts with its priority, as in sd-daemon(3).
+A thread writes the lines (:mod:`.log_queue`), so call :func:`flush` before ``exec``. A normal exit does that itself.
 """
 
 import json
@@ -12,6 +13,7 @@ from datetime import UTC, datetime
 from typing import Any, Final, TextIO
 
 from discovery.base.system.journal import is_journal, with_priority
+from discovery.base.system.log_queue import LogQueue
 from discovery.base.text import printable
 
 logger: Final = logging.getLogger(__name__)
@@ -21,6 +23,9 @@ _PLAIN_CHARS: Final = frozenset("abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTU
 _FOLDERS: Final = frozenset({"base", "cluster", "host", "daemon", "integrations"})
 _PRIORITIES: Final = {logging.DEBUG: 7, logging.INFO: 6, logging.WARNING: 4, logging.ERROR: 3, logging.CRITICAL: 2}
 
+queue: Final = LogQueue(2)
+"""The lines on their way to stderr."""
+
 
 def setup(format: str = "text", level: str = "info", *, process: str, stream: TextIO | None = None) -> None:
     """Configure logging for this process, replacing any previous configuration.
@@ -29,17 +34,27 @@ def setup(format: str = "text", level: str = "info", *, process: str, stream: Te
         format: ``text`` or ``json``.
         level: ``debug``, ``info``, ``warning`` or ``error``.
         process: the process name for each line, such as ``supervisor``, ``node`` or ``dns-1``.
-        stream: the destination; stderr by default.
+        stream: the destination; stderr by default. Only the real stderr gets its lines through the queue.
     """
     stream = stream or sys.stderr
-    handler = _JournalHandler(stream) if is_journal(stream) else logging.StreamHandler(stream)
-    handler.setFormatter(JsonFormatter(process) if format == "json" else TextFormatter(process))
+    formatter = JsonFormatter(process) if format == "json" else TextFormatter(process)
+    handler: logging.Handler
+    if stream is sys.__stderr__:
+        handler = _QueueHandler(has_priorities=is_journal(stream))
+        # Python's own traceback would have no priority, overtake the queue, and wait for the reader.
+        sys.excepthook = lambda *error: logger.critical("exiting after an uncaught exception", exc_info=error)
+    else:
+        handler = logging.StreamHandler(stream)
+    handler.setFormatter(formatter)
     root = logging.getLogger()
     root.handlers[:] = [handler]
     root.setLevel(level.upper())
     logging.captureWarnings(True)
-    if is_journal(stream):  # Python's own traceback would have no priority
-        sys.excepthook = lambda *error: logger.critical("exiting after an uncaught exception", exc_info=error)
+
+
+def flush() -> None:
+    """Wait briefly until the lines so far are written."""
+    queue.flush()
 
 
 def priority_of(level: int) -> int:
@@ -47,11 +62,33 @@ def priority_of(level: int) -> int:
     return _PRIORITIES.get(level, _PRIORITIES[logging.INFO])
 
 
-class _JournalHandler(logging.StreamHandler[TextIO]):
-    """A handler for the journal, which makes a separate entry of each line."""
+class _QueueHandler(logging.Handler):
+    """A handler for stderr. With ``has_priorities`` that is the journal, which makes a separate entry of each line."""
 
-    def format(self, record: logging.LogRecord) -> str:
-        return with_priority(super().format(record), priority_of(record.levelno))
+    def __init__(self, *, has_priorities: bool) -> None:
+        super().__init__()
+        self._has_priorities = has_priorities
+        queue.describe_gap = self._describe_gap
+        queue.start()  # now, because the process table may be full when there is something to say
+
+    def emit(self, record: logging.LogRecord) -> None:
+        try:
+            queue.put(self._encode(record))
+        except Exception:  # as in every handler: a wrong call of a logger must not fail its caller
+            self.handleError(record)
+
+    def flush(self) -> None:
+        queue.flush()
+
+    def _encode(self, record: logging.LogRecord) -> bytes:
+        text = self.format(record)
+        if self._has_priorities:
+            text = with_priority(text, priority_of(record.levelno))
+        return f"{text}\n".encode(errors="backslashreplace")
+
+    def _describe_gap(self, count: int) -> bytes:
+        text = "dropped %d line(s), because the log's disk or reader did not take them"
+        return self._encode(logger.makeRecord(logger.name, logging.WARNING, "", 0, text, (count,), None))
 
 
 def _fields(record: logging.LogRecord) -> dict[str, Any]:

@@ -2,12 +2,15 @@
 
 import asyncio
 import contextlib
+from functools import partial
 from typing import Final
 
 from discovery.base.conditions import Condition, unsaved
+from discovery.base.system.disk_thread import no_response
 from discovery.base.system.state_file import StateFile
 
 RETRY_S: Final = 1.0
+PROMPT_S: Final = 2.0
 
 
 class SavedCopy[T]:
@@ -42,5 +45,30 @@ class SavedCopy[T]:
                 await asyncio.sleep(pause_s)
         finally:
             if self._is_due.is_set():
-                with contextlib.suppress(OSError):
-                    self._file.save(self.value, durable=durable)
+                save = partial(self._file.save, self.value, durable=durable)
+                with contextlib.suppress(OSError):  # the loop waits for this thread before it closes
+                    await asyncio.shield(asyncio.get_running_loop().run_in_executor(None, save))
+
+
+class PromptSaver[T]:
+    """The writer of a record that must be on disk before its owner acts on it."""
+
+    def __init__(self, file: StateFile[T]) -> None:
+        self._file = file
+        self._write: asyncio.Future[None] | None = None
+
+    async def save(self, value: T) -> None:
+        """Save a value, unless the file has it.
+
+        Raises:
+            OSError: it was not saved, or the disk hangs. Only the first call that meets a hanging disk waits.
+        """
+        if self._write is None or self._write.done():
+            if value == self._file.value:
+                return
+            self._write = asyncio.get_running_loop().run_in_executor(None, self._file.save, value)
+            self._write.add_done_callback(lambda write: write.cancelled() or write.exception())  # nobody may wait
+            await asyncio.wait([self._write], timeout=PROMPT_S)
+        if not self._write.done():
+            raise no_response()
+        self._write.result()

@@ -1,9 +1,34 @@
-"""Run tasks in the background, and notice their failure."""
+"""Run tasks in the background, notice their failure, and keep their event loop responsive."""
 
 import asyncio
 import contextlib
+import time
 from collections.abc import Callable, Coroutine
-from typing import Any
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any, Final
+
+from discovery.base.system.loop_lag import LoopLag
+
+LAG_INTERVAL_S: Final = 0.25
+THREADS_MAX: Final = 64
+
+
+def allow_more_threads() -> None:
+    """Let the running loop start threads for ``to_thread`` as it needs them.
+
+    By default it has six on two cores. A frozen disk holds one for each file that is saved, and would leave none for
+    other work, such as changing the kernel's rules.
+    """
+    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(THREADS_MAX, "asyncio"))
+
+
+async def measure_lag(lag: LoopLag, on_tick: Callable[[], None] = lambda: None) -> None:
+    """Measure the lag of the running loop until canceled."""
+    while True:
+        on_tick()
+        due = time.monotonic() + LAG_INTERVAL_S
+        await asyncio.sleep(LAG_INTERVAL_S)
+        lag.note(due, time.monotonic())
 
 
 async def wait_for_event(event: asyncio.Event, timeout_s: float | None) -> bool:

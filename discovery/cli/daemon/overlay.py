@@ -156,6 +156,7 @@ def run(file: Path) -> None:
     arguments = overlay_runner.command(file)  # loads its code now: by the restart, pip may have replaced it
     must_restart = main.run(directory)
     if must_restart:
+        log.flush()
         os.execv(arguments[0], arguments)  # noqa: S606
 
 

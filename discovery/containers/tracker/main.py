@@ -19,7 +19,7 @@ from aiohttp import web
 
 from discovery.base import conditions
 from discovery.base.system import listener, process, resources
-from discovery.base.system.tasks import wait_for_event
+from discovery.base.system.tasks import allow_more_threads, wait_for_event
 from discovery.base.traffic import container_meta
 from discovery.base.traffic.hosts import OVERLAY_INTERFACE
 from discovery.client.async_http import AsyncClient
@@ -360,6 +360,7 @@ def run_until_signal(job: Callable[[asyncio.Event], Awaitable[None]]) -> None:
 
 async def serve(directory: Path, stop: asyncio.Event, make_network: MakeNetwork | None = None) -> None:
     """Run a daemon's container process until ``stop`` is set. New settings set it too."""
+    allow_more_threads()
     with short_path(directory) as path:
         daemon = Daemon(path, on_new_settings=stop.set)
         async with asyncio.TaskGroup() as group:

@@ -32,6 +32,7 @@ from discovery.base.reserved_keys import catalog_records, core_keys
 from discovery.base.reserved_keys.agents import TTL_MS, AgentInfo, Registration
 from discovery.base.retry.server_list import ServerList
 from discovery.base.system import host
+from discovery.base.system.disk_thread import DiskThread
 from discovery.base.traffic import calls
 from discovery.cluster.registry.clocks import EdgeClock
 from discovery.daemon.edge.replica import Replica
@@ -90,14 +91,20 @@ class TokenFile:
     def __init__(self, path: str, clock: Callable[[], float]) -> None:
         self._path = path
         self._clock = clock
-        self._token = ""
+        self._token = client_tls.read_token(path, "") if path else ""
         self._read_at = -math.inf
+        self._disk = DiskThread("token")
 
     def __call__(self) -> str:
         """Return the token, or an empty string if there is none."""
         if self._path and self._clock() - self._read_at >= TOKEN_TTL_S:
-            self._token, self._read_at = client_tls.read_token(self._path, self._token), self._clock()
+            self._read_at = self._clock()
+            with contextlib.suppress(TimeoutError):  # the last token stays in use
+                self._disk.run(self._read)
         return self._token
+
+    def _read(self) -> None:
+        self._token = client_tls.read_token(self._path, self._token)
 
 
 class Standing:

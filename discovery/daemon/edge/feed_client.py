@@ -28,6 +28,7 @@ from discovery.base.errors import ConfigError, CorruptData, NotApplied, Unavaila
 from discovery.base.retry.backoff import retry_delay_s
 from discovery.base.retry.server_list import ServerList, entries
 from discovery.base.system import user_files
+from discovery.base.system.disk_thread import DiskThread
 from discovery.base.system.tasks import wait_for_event
 from discovery.client.async_http import describe_error
 from discovery.cluster.feed import edge_frames, frames
@@ -118,6 +119,8 @@ class FeedClient:
         self._replica = replica
         self.servers = ServerList(random.sample(urls, len(urls)), lambda: asyncio.get_running_loop().time())
         self._token_file = token_file
+        self._token = ""
+        self._disk = DiskThread("feed token")
         self._zone = zone
         self._accept_history = accept_history
         self._refused_histories: dict[str, str] = {}  # the last one, by node URL
@@ -237,11 +240,24 @@ class FeedClient:
             self._check_history(history, int(response.headers.get("X-Registry-Revision", "0")))
         await _check_response(response)
 
+    def _current_token(self) -> str:
+        """Return the token in the file, or the last one while the disk hangs. Raises InvalidFile."""
+
+        def read() -> None:
+            self._token = user_files.read_token(self._token_file)
+
+        try:
+            self._disk.run(read)
+        except TimeoutError:
+            if not self._token:
+                raise
+        return self._token
+
     def _get(
         self, query: dict[str, str], read_timeout_s: float, path: str = PATH, *, url: str = "", anonymous: bool = False
     ) -> contextlib.AbstractAsyncContextManager[aiohttp.ClientResponse]:
         assert self._session is not None
-        token = user_files.read_token(self._token_file) if self._token_file and not anonymous else ""
+        token = self._current_token() if self._token_file and not anonymous else ""
         level = {edge_frames.LEVEL_HEADER: str(feature_levels.LEVEL)}
         url, connect_s = url or self.url, random.uniform(*CONNECT_TIMEOUT_S)  # noqa: S311 -- jitter
         # The name of a spare may be valid only in another network, and a lookup of it may hang.

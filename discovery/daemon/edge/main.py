@@ -26,7 +26,7 @@ from discovery.api.edge.upstream import Upstream
 from discovery.base import feature_levels, limits
 from discovery.base.errors import ConfigError, NotApplied
 from discovery.base.reserved_keys.agents import AgentInfo
-from discovery.base.system import liveness, syscalls
+from discovery.base.system import syscalls
 from discovery.base.system.abort import abort_process
 from discovery.base.system.tasks import BackgroundTasks, wait_for_event
 from discovery.cluster.feed.frames import Sample
@@ -43,7 +43,8 @@ from discovery.daemon.edge.state_file import StateFile
 from discovery.daemon.frontend import mounted
 from discovery.daemon.frontend.control import Control, run_supervised
 from discovery.daemon.frontend.own_host import OwnHost
-from discovery.daemon.frontend.servers import Frontend, report_liveness
+from discovery.daemon.frontend.servers import Frontend
+from discovery.daemon.frontend.vitals import Vitals
 from discovery.daemon.node.client_files import ClientFiles, find_ca_file
 from discovery.host.agent import record_file
 from discovery.host.agent.host import RecordKeeper
@@ -55,6 +56,7 @@ from discovery.supervisor.launch import NodeSettings
 logger: Final = logging.getLogger("discovery.edge")
 
 SAVE_INTERVAL_S: Final = 5.0
+SAVE_INTERVAL_S_MAX: Final = 300.0  # a save that a frozen disk has held up says nothing about the cost of the next
 SAVE_TIME_FRACTION: Final = 0.01  # saving may take at most this share of the time
 FRESHNESS_INTERVAL_S: Final = 0.5
 CHANGE_POLL_S: Final = 0.2
@@ -67,6 +69,7 @@ class Edge:
         config = settings.config
         self._settings = settings
         self._control = control
+        self._vitals = Vitals("edge", settings.liveness_stamp)
         self._stop = asyncio.Event()
         self._tasks = BackgroundTasks(self._on_fatal)
         self._cluster_tasks = BackgroundTasks(self._on_fatal)  # forwarded requests need these until they finish
@@ -135,7 +138,8 @@ class Edge:
 
     def _add_reports(self) -> None:
         """Let the metrics and `discovery status` ask the parts."""
-        self._replica.samples += [self._samples, self._checks.samples]
+        self._replica.samples += [self._samples, self._checks.samples, self._vitals.samples]
+        self._replica.conditions.append(self._vitals.conditions)
         own = (self._ports, self._control, self._agent_loop, self._state_file, self._client_files, self._host)
         parts = (*own, self._services.reconciler.files, self._cluster.wall_clock, self._feed_client)
         self._replica.conditions += [part.conditions for part in parts]
@@ -200,7 +204,7 @@ class Edge:
         await self._state_file.load(self._replica)
         self._feed_client.needs_snapshot = self._state_file.needs_snapshot or not self._replica.has_right_keys
         # Report liveness only from here on, because loading the state has no time limit.
-        self._tasks.spawn("liveness", report_liveness(liveness.LivenessStamp(self._settings.liveness_stamp)))
+        self._tasks.spawn("liveness", self._vitals.run())
         if self._frontend.cert_reloader is not None:
             self._tasks.spawn("certificate", self._frontend.cert_reloader.run())
         self._cluster_tasks.spawn("feed", self._feed_client.run())
@@ -254,7 +258,7 @@ class Edge:
     async def _save_loop(self) -> None:
         elapsed_s = 0.0
         while True:
-            await asyncio.sleep(max(SAVE_INTERVAL_S, elapsed_s / SAVE_TIME_FRACTION))
+            await asyncio.sleep(min(max(SAVE_INTERVAL_S, elapsed_s / SAVE_TIME_FRACTION), SAVE_INTERVAL_S_MAX))
             started = time.monotonic()
             await self._state_file.save(self._replica)
             elapsed_s = time.monotonic() - started

@@ -5,6 +5,7 @@ import logging
 from pathlib import Path
 from typing import Final
 
+from discovery.base.system.disk_thread import DiskThread
 from discovery.daemon.edge.replica import Replica
 
 logger: Final = logging.getLogger(__name__)
@@ -19,6 +20,7 @@ class Removal:
     def __init__(self, data_dir: Path, replica: Replica) -> None:
         self._file = data_dir / FILE
         self._replica = replica
+        self._disk = DiskThread("removal")
         self.update(self._file.exists())
 
     def update(self, is_removed: bool) -> None:
@@ -29,4 +31,4 @@ class Removal:
         if is_removed:
             logger.warning("no longer serving DNS or the API: %s", REASON)
         with contextlib.suppress(OSError):  # after a restart, the edge then asks a node again
-            self._file.touch() if is_removed else self._file.unlink()
+            self._disk.run(self._file.touch if is_removed else self._file.unlink)

@@ -139,15 +139,18 @@ class StateFile:
                 await asyncio.to_thread(_save, self._path, edge_frames.pack(snapshot))
                 self._saved, self._saved_level = version, feature_levels.LEVEL
                 syscalls.release_free_memory()  # the buffers that encoded the state
-            os.utime(self._path, (current_at, current_at))
-            self._path.chmod(0o600)
-            self._legacy_path.unlink(missing_ok=True)
+            await asyncio.to_thread(self._mark_current, current_at)
             # last, so that after a crash a state that lacks fields never counts as complete
             await self._save_metadata(msgspec.structs.replace(metadata, level=self._saved_level))
             self._error = None
         except OSError as problem:
             logger.warning("cannot save the edge's state to disk: %s", problem)
             self._error = problem.with_traceback(None)
+
+    def _mark_current(self, current_at: float) -> None:
+        os.utime(self._path, (current_at, current_at))
+        self._path.chmod(0o600)
+        self._legacy_path.unlink(missing_ok=True)
 
     def load_members(self, servers: ServerList, accept_history: str) -> None:
         """Add the saved members to ``servers``, unless the operator moves the edge to another cluster."""

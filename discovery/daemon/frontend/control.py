@@ -24,6 +24,7 @@ from discovery.base.conditions import Condition
 from discovery.base.errors import ConfigError, OutcomeUnknown
 from discovery.base.system import file_changes, log, standby, syscalls
 from discovery.base.system.file_changes import ChangeDetector
+from discovery.base.system.tasks import allow_more_threads
 from discovery.cluster.raft.storage.data_dir import DirectoryInUse
 from discovery.daemon.frontend import mounted
 from discovery.supervisor import old_daemon
@@ -251,6 +252,7 @@ def run_supervised(
     try:
         old_daemon.refuse(Path(settings.feed).parent)
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+            runner.get_loop().call_soon(allow_more_threads)
             return runner.run(serve(settings, control))
     except ConfigError as error:
         control.fatal(2, error.detail)

@@ -15,6 +15,7 @@ import msgspec
 from discovery.api import app
 from discovery.api.edge.forwarder import Link
 from discovery.api.http import tls
+from discovery.api.http.listeners import OnWait
 from discovery.api.http.request_guard import zone_patterns
 from discovery.api.http.server import Runner, Server
 from discovery.api.join.authority import Authority
@@ -29,7 +30,7 @@ from discovery.base.credentials.renewal_scheduler import Renewer
 from discovery.base.credentials.server_tls import TlsFiles, load_https
 from discovery.base.model import OWN_SERVICE, Token
 from discovery.base.reserved_keys.agents import AgentInfo
-from discovery.base.system import host, liveness, log, resources
+from discovery.base.system import host, log, resources
 from discovery.base.system.tasks import BackgroundTasks
 from discovery.cluster.catalog.checks.allowlist import Allowlist
 from discovery.cluster.raft.protocol.status import CertificateStatus
@@ -130,6 +131,7 @@ class Frontend:
         replaced_states: ReplacedStates | None = None,
         leave: Callable[[str], Awaitable[None]] | None = None,
         failed_s: Callable[[str], float] = lambda agent: 0.0,
+        on_wait: OnWait = lambda seconds: None,
     ) -> None:
         """Serve HTTP and xDS on the sockets from the supervisor. The arguments go to :mod:`discovery.api.app`."""
         config = self._settings.config
@@ -159,6 +161,7 @@ class Frontend:
         )
         resources.report_low_limit()
         self._server = app.make_app(self._registry, resolver=self._resolver, settings=api_settings, streams=xds)
+        self._server.on_wait = on_wait
         self._own.on_agent = self._set_agent
         if (reloader := self.cert_reloader) is not None:
             self._server.certificate = lambda: CertificateStatus(reloader.expires, reloader.load_error)
@@ -249,16 +252,6 @@ def accepted_names(settings: NodeSettings) -> frozenset[str]:
         kinds = ("service", "node", "query")
         names |= zone_patterns(consul_zone, [*kinds, *(f"{kind}.{config.datacenter}" for kind in kinds)])
     return frozenset(filter(None, (*names, *advertised_hosts(settings), config.agent.address)))
-
-
-async def report_liveness(stamp: liveness.LivenessStamp) -> None:
-    """Report to the supervisor that the event loop is running.
-
-    This stops during a graceful shutdown, which has its own deadline.
-    """
-    while True:
-        stamp.touch()
-        await asyncio.sleep(liveness.INTERVAL_S)
 
 
 def _create_local_token(config: Config) -> Token | None:

@@ -250,7 +250,7 @@ class Bootstrap:
             await self._finish_rebuild()
         for name in (PENDING_FILE, AWAITED_FILE, START_EMPTY_FILE):
             with contextlib.suppress(OSError):  # a leftover file has no effect once there is a history
-                (self._data_dir / name).unlink()
+                await asyncio.to_thread((self._data_dir / name).unlink)
 
     def _set_lacks_backup(self, lacks_backup: bool) -> None:
         if lacks_backup and not self._lacks_backup:

@@ -30,7 +30,7 @@ from discovery.base.config.schema import Config
 from discovery.base.credentials.cert_reloader import CertReloader
 from discovery.base.errors import ConfigError, CorruptData, DiskFull, RegistryError
 from discovery.base.feature_levels import FLOOR, UnsupportedFeatureLevel, refusal
-from discovery.base.system import liveness, syscalls
+from discovery.base.system import syscalls
 from discovery.base.system.abort import abort_process
 from discovery.base.system.tasks import BackgroundTasks
 from discovery.cluster.catalog.check_reaper import CheckReaper
@@ -45,7 +45,8 @@ from discovery.containers.network.daemon.address_allocator import AddressAllocat
 from discovery.daemon.frontend import mounted
 from discovery.daemon.frontend.control import Control, run_supervised, when_unlocked
 from discovery.daemon.frontend.own_host import OwnHost
-from discovery.daemon.frontend.servers import Frontend, report_liveness
+from discovery.daemon.frontend.servers import Frontend
+from discovery.daemon.frontend.vitals import Vitals
 from discovery.daemon.node import damage, live_recovery, self_registration
 from discovery.daemon.node.agent import REGISTERING, NodeAgent
 from discovery.daemon.node.backups import Backups
@@ -85,7 +86,7 @@ class Node:
     def __init__(self, settings: NodeSettings, control: Control) -> None:
         self._settings = settings
         self._control = control
-        self._liveness = liveness.LivenessStamp(settings.liveness_stamp)
+        self._vitals = Vitals("node", settings.liveness_stamp)
         self._stop = asyncio.Event()
         self._tasks = BackgroundTasks(abort_process)
         self._agent_tasks = BackgroundTasks(abort_process)  # the agent stays alive until the requests have finished
@@ -138,6 +139,8 @@ class Node:
             self._xds = self._mounted.xds(registry, config, self._frontend.local_token, self._own.agent.position)
 
         registry.samples += [self._certificates.samples, self._checks.samples, self._backups.samples]
+        registry.samples.append(self._vitals.samples)
+        registry.conditions.append(self._vitals.conditions)
         own = (self._bootstrap, self._backups, self._ports, control, self._certificates, self._client_files, self._host)
         parts = (*own, reconciler.files, registry.agents.wall_clock, self._host_monitor)
         registry.conditions += [part.conditions for part in parts]
@@ -240,7 +243,7 @@ class Node:
         # The agent starts early, because its lease has been running since the last process stopped.
         self._agent_tasks.spawn("agent", self._agent.loop.run())
         # Liveness reports start only now, because reading the data directory has no time limit.
-        self._tasks.spawn("liveness", report_liveness(self._liveness))
+        self._tasks.spawn("liveness", self._vitals.run())
 
         if self._raft.cluster:  # a new node starts its API at once, so that the API can report what it is waiting for
             await self._registry.current.wait()
@@ -253,6 +256,7 @@ class Node:
             replaced_states=self._backups,
             leave=self._leave,
             failed_s=self._check_reaper.failed_s,
+            on_wait=self._registry.backlog.note_wait,
         )
 
     async def _leave(self, actor: str) -> None:

@@ -861,10 +861,7 @@ class Engine:
             return
         if self._disk_space.receive.cause and message.offset and not self._installer.receiving:
             return  # this chunk was already in flight when the disk filled up
-        try:
-            self._installer.on_chunk(peer, message)
-        except DiskFull as error:
-            self._on_chunk_dropped(peer, message, error.detail)
+        self._installer.on_chunk(peer, message)
 
     def _on_chunk_dropped(self, peer: str, message: messages.SnapshotChunk, cause: str) -> None:
         if message.index <= self._core.applied:

@@ -16,7 +16,9 @@ import hashlib
 import itertools
 import struct
 import zlib
+from collections import deque
 from collections.abc import Iterator
+from functools import partial
 from typing import Final
 
 from discovery.base import limits
@@ -146,24 +148,46 @@ class Writer(_PartialFile):
         return self._commit()
 
 
-class Receiver(_PartialFile):
-    """A snapshot file that is being received from the leader."""
+class Receiver:
+    """A snapshot that is being received from the leader.
+
+    It stays in memory until it is complete, because the chunks arrive in the event loop. The state that is built from
+    it afterwards is larger.
+    """
 
     def __init__(self, store: SnapshotStore, index: int, term: int, size: int, digest: bytes) -> None:
-        super().__init__(store, index, term)
+        self._create_file = partial(_ReceivedFile, store, index, term)
         self._expected = (size, digest)
+        self._chunks: deque[bytes] = deque()
 
     def append(self, data: bytes) -> None:
         """Append the next raw bytes."""
-        self._append(data)
+        self._chunks.append(data)
+
+    def discard(self) -> None:
+        """Drop what has arrived."""
+        self._chunks.clear()
 
     def commit_sync(self) -> SnapshotFile:
         """Verify the size, digest and checksums, make the snapshot durable, and remove older ones (blocking).
 
         Raises:
             CorruptData: the data does not match what the leader announced; it is discarded.
+            DiskFull: it does not fit, and is discarded too.
         """
-        if (self._size, self._sha.digest()) != self._expected:
+        return self._create_file().commit_sync(self._chunks, self._expected)
+
+
+class _ReceivedFile(_PartialFile):
+    def commit_sync(self, chunks: deque[bytes], expected: tuple[int, bytes]) -> SnapshotFile:
+        """Move the chunks into the file, and commit it if it has the expected size and digest."""
+        try:
+            while chunks:
+                self._append(chunks.popleft())
+        except DiskFull:
+            self.discard()
+            raise
+        if (self._size, self._sha.digest()) != expected:
             self.discard()
             raise CorruptData(f"snapshot {self._index} arrived damaged (wrong size or digest); it must be resent")
         try:

@@ -24,7 +24,7 @@ from discovery import __version__
 from discovery.base import conditions, limits
 from discovery.base.conditions import Condition
 from discovery.base.system import process
-from discovery.base.system.saved_copy import SavedCopy
+from discovery.base.system.saved_copy import PromptSaver, SavedCopy
 from discovery.base.system.sd_notify import Notifier
 from discovery.base.system.state_file import StateFile
 from discovery.base.system.tasks import wait_for_event
@@ -110,6 +110,7 @@ class Overlay:
         self.has_started = False
         self._ledger_file = StateFile(directory / LEDGER_FILE, ledger.Ledger())
         self._ledger = self._ledger_file.value
+        self._ledger_saver = PromptSaver(self._ledger_file)
         self._stopped_s: Mapping[str, float] = {}
         self._spread = sources.Spread(self._recorded_sources())
         self._stand_in = stand_in.StandIn(daemon, self._woken.set)
@@ -355,8 +356,7 @@ class Overlay:
         assign = partial(ledger.assign, self._ledger, self._stopped_s, running, time.monotonic())
         updated, stopped_s = assign()
         try:
-            if updated != self._ledger_file.value:
-                await asyncio.to_thread(self._ledger_file.save, updated)
+            await self._ledger_saver.save(updated)  # a frozen disk must not hold up the rules of the others
         except OSError as error:
             self._ledger, self._stopped_s = assign(may_grow=False)
             return [conditions.unsaved("new cluster addresses", error)]

@@ -199,7 +199,10 @@ def sync_options(*, keep_stale: str = "1h") -> Decorator:
             token = options.credentials(logging.getLogger(__name__).warning)
             connect = functools.partial(Client, shared, token, token_file=token_file)
             settings = RunSettings(ttl_s, keep_stale_s, once or dry_run, dry_run)
-            command(common=SyncOptions(settings, listen, connect), **values)
+            try:
+                command(common=SyncOptions(settings, listen, connect), **values)
+            finally:
+                log.flush()  # an error message comes last
 
         return options.combined(*_flags(keep_stale))(with_options)
 

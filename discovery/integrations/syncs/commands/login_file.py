@@ -29,7 +29,7 @@ from discovery.base.errors import InvalidInput
 from discovery.base.kubernetes.credentials import CredentialError
 from discovery.base.kubernetes.transport import ApiServerError
 from discovery.base.reserved_keys import sync_tokens
-from discovery.base.system import atomic_file, user_files
+from discovery.base.system import atomic_file, log, user_files
 from discovery.cli.common import decoding
 from discovery.cli.setup import login
 from discovery.cli.setup.chart.apis import Field
@@ -161,6 +161,7 @@ class _Session:
         logger.info("restarting with the changed login token")
         shutil.rmtree(self._path.parent, ignore_errors=True)
         os.environ.pop(client_tls.CA_VARIABLE, None)  # it names the CA file of the old profile
+        log.flush()
         os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])  # noqa: S606
 
 

@@ -13,6 +13,7 @@ import msgspec
 from aiohttp import web
 from prometheus_client import generate_latest
 
+from discovery.base.system import log
 from discovery.base.system.listener import listen_in_thread
 from discovery.base.system.process import SignalFlag
 from discovery.client.http import Client
@@ -135,6 +136,7 @@ def _conclude(problems: Sequence[str], telemetry: Telemetry, settings: RunSettin
             sentences.append(f"The mirrored services expire in {replica.lasts_s:g} s, unless a sync runs before then.")
     if replica is not None and (skipped := replica.source.skipped_count()):
         sentences.append(f"Skipped records: {skipped}.")
+    log.flush()  # the result comes last
     sys.stderr.write(" ".join(sentences) + "\n")
 
 
