@@ -642,7 +642,9 @@ class Runner(web.ServerRunner):
     async def listen(self, bound: socket, ssl_context: SSLContext | None) -> None:
         """Accept connections on ``bound``."""
         assert self.server is not None
-        for listener in await listeners.listen(bound, self.server, ssl_context, self.server.on_wait):
+        server = self.server
+        assert isinstance(server, Server)
+        for listener in await listeners.listen(bound, server, ssl_context, server.on_wait):
             await _Site(self, listener).start()
 
     @property

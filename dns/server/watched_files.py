@@ -20,7 +20,7 @@ class WatchedFiles:
             self._paths += [settings.tls_cert, settings.tls_key]
         self._disk = DiskThread("files")
         self._latest: file_changes.Versions = {}
-        self._seen = self._latest
+        self._seen: file_changes.Versions = {}
         self._reloads_left = 0
 
     def have_changed(self) -> bool:

@@ -16,7 +16,7 @@ from discovery.base.system import syscalls
 
 _NAME: Final = "pulses"  # the same in all releases, as is the layout of the page
 _STAMP: Final = struct.Struct("=d")
-_METRICS: Final = struct.Struct("=dQ")  # the supervisor's lag and dropped log lines; zeros from release 0.12
+_METRICS: Final = struct.Struct("=dQ")  # the supervisor's lag and dropped log lines
 _METRICS_OFFSET: Final = mmap.PAGESIZE - _METRICS.size
 
 

@@ -40,7 +40,7 @@ def setup(format: str = "text", level: str = "info", *, process: str, stream: Te
     formatter = JsonFormatter(process) if format == "json" else TextFormatter(process)
     handler: logging.Handler
     if stream is sys.__stderr__:
-        handler = _QueueHandler(has_priorities=is_journal(stream))
+        handler = _QueueHandler(has_priorities=is_journal(sys.stderr))
         # Python's own traceback would have no priority, overtake the queue, and wait for the reader.
         sys.excepthook = lambda *error: logger.critical("exiting after an uncaught exception", exc_info=error)
     else:
