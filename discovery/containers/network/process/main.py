@@ -248,7 +248,9 @@ class Overlay:
     async def _reach_milestone(self) -> InstalledNetwork:
         """Run a round, and note the milestone if all its rules are in the kernel. A promotion relies on that."""
         milestone = self._milestone  # one that arrives during the round may be about records that the round has missed
-        has_records = self.roles().cluster.history == milestone.history and self._membership.has_offered_openings
+        roles = self.roles()
+        has_roles = roles.cluster.history == milestone.history and not roles.taken  # those override the cluster's
+        has_records = has_roles and self._membership.has_offered_openings
         report = await self._reconcile()
         if has_records and self._fences.is_current and not self._kernel.service_error:
             self._installed = milestone
