@@ -29,11 +29,12 @@ from discovery.api.request.router import Endpoint, Route, Scope
 from discovery.api.request.token_access import EdgeAccess, TokenAccess, access_of
 from discovery.api.schema import codec
 from discovery.base import limits
-from discovery.base.access import acl, token_lifecycle
+from discovery.base.access import acl, host_tokens, token_lifecycle
 from discovery.base.access.acl import EVERYTHING, Access, AccessTarget, permission_error
 from discovery.base.errors import HostRemoved, RegistryError, Unauthorized, Unavailable
 from discovery.base.model import Token
 from discovery.base.reserved_keys import catalog_names, edge_keys
+from discovery.base.reserved_keys.agents import LOST_NAME, TAKEN_NAME
 from discovery.cluster.catalog.fields import ConsulError
 from discovery.cluster.registry import host_removal
 from discovery.cluster.registry.served import ServedRegistry
@@ -260,8 +261,15 @@ class Authorizer:
         if (token := self._index.verify(text)) is None:
             if host_removal.is_revoked(self._registry.store, name := token_lifecycle.name_of(text)):
                 raise HostRemoved(f"the token {name} was revoked, because its host was removed from the cluster")
+            if host_tokens.is_of_edge(name) and self._is_from_later_join(name):
+                raise Unauthorized(f"invalid token: {LOST_NAME}", (TAKEN_NAME,))
             raise Unauthorized("invalid token: it is unknown to this node or was revoked")
         return token
+
+    def _is_from_later_join(self, name: str) -> bool:
+        """Return whether a join, and no rotation, has replaced the secret of a host's token."""
+        token = self._registry.store.token(name)
+        return token is not None and not token.serial
 
     async def _wait_for_catch_up(self) -> bool:
         """Return whether this node has applied all earlier writes. Concurrent callers share one read barrier."""

@@ -175,8 +175,6 @@ async def heartbeat(call: Call) -> web.StreamResponse:
     contacts = cast(NodeRegistry, call.registry).agents  # edges forward all writes
     if not await contacts.renew(agent_membership.lease_of(call.store, name, fields["registration"])):
         raise NotFound(f"the lease of agent {name} has expired: register it again")
-    if host_removal.is_parked(call.store, name):  # it has returned while it was being removed
-        await host_removal.unpark(call.registry, name, call.actor)
     if "revision" in fields:
         raised = _with_nat(call, name, fields.get("conditions", ()))
         contacts.report(name, fields["revision"], raised, fields.get("installed_revision"))
@@ -201,7 +199,7 @@ def _with_nat(call: Call, name: str, raised: tuple[Condition, ...]) -> tuple[Con
 
 
 async def leave(call: Call) -> web.StreamResponse:
-    """Remove an edge at its own request, with its local services and its host's holds. Its token lasts seven days."""
+    """Remove an edge at its own request, with its local services. Its token and its holds last seven days."""
     require_agent(call, _name(call))
     lock = LEAVE.read(call.body)["lock"]
     async with admitted(call, "registration"):

@@ -56,7 +56,7 @@ async def remove(call: Call) -> web.StreamResponse:
     if has_joined and id != registry.node_id:  # the leader does none of this on a repeat
         await registry.barrier()
         await host_removal.revoke(registry, token, call.actor)
-        await host_holds.end(registry, id, call.actor)
+        await host_holds.end(registry, id, call.actor, by_operator=True)
     revoked = {host_removal.REVOKED: token} if has_joined else {}
     return call.responses.build(204, None, JSON, ALREADY_VISIBLE | revoked)
 

@@ -25,6 +25,7 @@ from discovery.base.errors import Conflict, InvalidInput, NotApplied, NotFound, 
 from discovery.base.model import Token
 from discovery.base.reserved_keys import catalog_names
 from discovery.base.validation import token_rules
+from discovery.cluster.catalog import away_hosts
 from discovery.cluster.registry.clocks import cluster_time
 
 ATTEMPTS_MAX: Final = 8
@@ -257,12 +258,14 @@ async def list_tokens(call: Call) -> web.StreamResponse:
         if not (token_lifecycle.is_expired(token, now_ms) and token_lifecycle.login_issuer(token.name))
     }
     names, next_after = await take_page(names_after(list(by_name), page.after), page.limit, str)
-    items = [_token_view(call, by_name[name]) for name in names]
+    deadlines_ms = away_hosts.token_deadlines_ms(store)
+    items = [_token_view(call, by_name[name], deadlines_ms.get(name)) for name in names]
     body = Tokens(items, store.revision, next_after or UNSET)
     return call.read_response(body, store.revision, store.revision)
 
 
-def _token_view(call: Call, token: Token) -> TokenView:
+def _token_view(call: Call, token: Token, deadline_ms: int | None = None) -> TokenView:
+    """Describe a token. That of an edge that is away ends at ``deadline_ms``, unless the edge returns."""
     now_ms = _now_ms(call)
     old_secrets = [
         OldSecretView(
@@ -276,7 +279,7 @@ def _token_view(call: Call, token: Token) -> TokenView:
         allow=list(token.rules),
         created=views.timestamp(token.created_ms),
         creator=token.creator or None,
-        expires=_expires(token),
+        expires=_expires(token) or views.timestamp(deadline_ms),
         state=token_lifecycle.state(token, now_ms),
         old_secrets=old_secrets,
     )

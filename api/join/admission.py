@@ -9,7 +9,7 @@ from discovery.base.access.host_tokens import is_host_token
 from discovery.base.config.addresses import is_loopback
 from discovery.base.errors import Conflict
 from discovery.base.model import Token
-from discovery.base.reserved_keys.agents import SILENCE_FOR_JOIN_S, STILL_ALIVE, TAKEN_NAME
+from discovery.base.reserved_keys.agents import SILENCE_FOR_JOIN_S, STILL_ALIVE, TAKEN_NAME, Away
 from discovery.base.reserved_keys.catalog_records import NodeRecord
 from discovery.cluster.raft.protocol.addresses import same_address
 from discovery.cluster.raft.protocol.status import MemberStatus
@@ -40,12 +40,17 @@ def check_name(holder: NodeRecord, *, is_alive: bool, failed_s: float, is_claime
         )
 
 
-def token_to_evict(tokens: Sequence[Token], now_ms: float) -> Token | None:
-    """Return the token of the host that has been away the longest, if a join needs its room."""
+def check_name_of_absent(id: str, away: Away, now_ms: float, *, is_claimed: bool) -> None:
+    """Check that a host may have the name of an edge that is away. Raises Conflict."""
+    holder = NodeRecord(id, next(iter(away.addresses), ""))
+    silent_s = (now_ms - away.since_ms) / 1000
+    check_name(holder, is_alive=False, failed_s=silent_s, is_claimed=is_claimed or away.is_name_free)
+
+
+def is_full(tokens: Sequence[Token], now_ms: float) -> bool:
+    """Return whether a join has no room for another token."""
     valid = [token for token in tokens if not token_lifecycle.is_expired(token, now_ms)]
-    if len(valid) < limits.TOKENS_MAX - RESERVED_TOKENS:
-        return None
-    return min(filter(token_lifecycle.is_parked, valid), key=lambda token: token.expires_ms, default=None)
+    return len(valid) >= limits.TOKENS_MAX - RESERVED_TOKENS
 
 
 def check_token(name: str, tokens: Sequence[Token], now_ms: float) -> None:
@@ -53,7 +58,7 @@ def check_token(name: str, tokens: Sequence[Token], now_ms: float) -> None:
     valid = {token.name: token for token in tokens if not token.expires_ms or token.expires_ms > now_ms}
     if name in valid and not is_host_token(name, valid[name].rules):
         raise Conflict(f"the token {name} exists and was not created by a join: revoke it, or choose another --id")
-    if name not in valid and len(valid) >= limits.TOKENS_MAX - RESERVED_TOKENS:
+    if name not in valid and is_full(tokens, now_ms):
         raise Conflict(f"the cluster has {len(valid)} tokens: revoke those of hosts that are gone, then join again")
 
 

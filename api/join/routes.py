@@ -23,10 +23,10 @@ from discovery.base.command import DropToken, PutToken
 from discovery.base.config.addresses import split_address
 from discovery.base.credentials import client_tls, tokens
 from discovery.base.errors import Conflict, NotFound, Unavailable
-from discovery.cluster.catalog import agent_membership
+from discovery.cluster.catalog import agent_membership, away_hosts
 from discovery.cluster.raft.protocol.addresses import same_address
 from discovery.cluster.raft.protocol.status import MemberStatus
-from discovery.cluster.registry import audit, host_removal
+from discovery.cluster.registry import audit
 
 _REPLACE: Final = Field(FLAG, "Remove the host that has this ID, if it does not run")
 NODE: Final = Body({**members.ADD.fields, "replace": _REPLACE})
@@ -88,7 +88,8 @@ async def add_member(call: Call) -> web.StreamResponse:
     own = admission.check_node(id, raft, call.registry.status().members, may_be_member=True)
     if own is None:
         authority.refuse_during_rotation()
-        await _take_name(call, id, may_replace=False)
+        if away_hosts.find(call.store, id) is None:  # otherwise the request for its credentials has settled that
+            await _take_name(call, id, may_replace=False)
     if own is not None and own.role != "learner" and own.alive:
         return call.json_response(JoinedMember(id, "voter"), UNCACHED_WRITE)
     if own is None or not same_address(own.raft, raft):
@@ -123,8 +124,6 @@ async def join_edge(call: Call) -> web.StreamResponse:
         await change_token(call, name, lambda token, _: msgspec.structs.replace(token, rules=rules))
     else:
         await _take_name(call, id, may_replace=fields.get("replace", False), agent_id=fields.get("agent_id", ""))
-        if host_removal.is_parked(call.store, id):  # the workloads of the host that has left must not come back
-            await host_removal.revoke_logins(call.registry, id, call.actor)
         text, token = tokens.generate(name, rules)
         if call.store.token(name) is not None:
             await call.registry.write(DropToken(name), actor=call.actor)
@@ -135,8 +134,9 @@ async def join_edge(call: Call) -> web.StreamResponse:
 async def _make_room_for_token(call: Call, name: str) -> None:
     """Check that an edge may get a token. Hosts that have left must not keep new ones out. Raises Conflict."""
     now_ms = time.time() * 1000
-    if call.store.token(name) is None and (oldest := admission.token_to_evict(call.store.tokens(), now_ms)):
-        await call.registry.write(DropToken(oldest.name), actor=call.actor)
+    needs_room = call.store.token(name) is None and admission.is_full(call.store.tokens(), now_ms)
+    if needs_room and (host := away_hosts.longest_with_token(call.store)):
+        await agent_membership.give_up(call.registry, host, call.actor)
     admission.check_token(name, call.store.tokens(), now_ms)
 
 
@@ -180,6 +180,9 @@ async def _make_way_for_node(call: Call, id: str, raft: str, *, may_replace: boo
 async def _take_name(call: Call, id: str, *, may_replace: bool, agent_id: str = "") -> None:
     """Remove the edge that has a name, unless the request comes from its own host. Raises Conflict."""
     holder = agent_membership.find(call.store, id)
+    if holder is None and (away := away_hosts.find(call.store, id)):  # its holds end when the new agent registers
+        is_claimed = may_replace or (bool(agent_id) and agent_id == away.id)
+        admission.check_name_of_absent(id, away, time.time() * 1000, is_claimed=is_claimed)
     if holder is None or holder.role != "edge":
         return
     is_itself = bool(agent_id) and agent_id == holder.id
@@ -191,7 +194,7 @@ async def _take_name(call: Call, id: str, *, may_replace: bool, agent_id: str = 
     )
     if not is_itself:
         with contextlib.suppress(NotFound):
-            await agent_membership.remove(call.registry, id, call.actor)
+            await agent_membership.remove(call.registry, id, call.actor, by_operator=False)
 
 
 async def _require_listener(call: Call, raft: str) -> None:

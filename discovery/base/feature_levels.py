@@ -115,7 +115,7 @@ ACTIVE_HOSTS: Final = 16
 NAMED_EVENTS: Final = 16
 """The events of a container have its name and its address."""
 EPHEMERAL_EDGES: Final = 17
-"""The record of an edge says whether it is ephemeral, and an edge can leave."""
+"""The record of an edge says whether it is ephemeral, and an edge can leave. One that is away keeps its marks."""
 HOLDERS: Final = 17
 """An instance records the process that registered it. One that it has replaced can no longer change it."""
 WAL_SUFFIX: Final = 17

@@ -82,10 +82,12 @@ def test_ephemeral_edge_leaves_only_when_it_stops_and_stays_out_once_removed(sec
 
     assert edge.terminate() == 0
     assert "spot" not in agents(secured)
-    assert held_hosts(secured) == []
-    assert not resolves(secured, "worker")
+    assert findings_about("spot", "problem") == []
 
     edge.restart()
+    eventually(lambda: "spot" in agents(secured))
+    assert held_hosts(secured) == ["spot"]
+    run_cli("maintenance", "off", "--host", "spot")
     eventually(lambda: resolves(secured, "worker"))
     tokens = {token["name"]: token for token in secured.node.request("GET", "tokens").json()["tokens"]}
     assert tokens[host_tokens.of_edge("spot")]["expires"] is None
@@ -102,7 +104,24 @@ def test_ephemeral_edge_leaves_only_when_it_stops_and_stays_out_once_removed(sec
     edge.close()
 
 
-def test_edge_leaves_through_the_consul_api(secured: SecuredCluster) -> None:
+def test_next_machine_takes_the_name_of_an_ephemeral_edge_that_has_left(secured: SecuredCluster, machine: Path) -> None:
+    original = secured.join("--ephemeral", id="reused")
+    run_cli("maintenance", "on", "--host", "reused")
+    original.terminate()
+
+    fresh = secured.join("--ephemeral", id="reused", folder=machine)
+
+    add_consul_service(secured, fresh, "successor")
+    assert resolves(secured, "successor")
+    original.start()
+    eventually(lambda: "cannot register as an agent: invalid token: another host has joined" in original.log())
+    assert "--token-file" not in original.log()
+    run_cli("members", "remove", "reused")
+    for edge in (original, fresh):
+        edge.close()
+
+
+def test_edge_leaves_through_the_consul_api(secured: SecuredCluster, machine: Path) -> None:
     edge = secured.join(id="leaver")
     add_consul_service(secured, edge, "left")
     assert edge.request("PUT", "/v1/agent/leave", token=secured.node.create_token("reader", "read")).status == 403
@@ -113,6 +132,9 @@ def test_edge_leaves_through_the_consul_api(secured: SecuredCluster) -> None:
     assert "leaver" not in agents(secured)
     assert not resolves(secured, "left")
     assert edge.wait_exit() == 0
+    with closing(EdgeHost("leaver", machine)) as refused:
+        result = run_cli(*secured.join_edge, *refused.set_up_flags(), code=1)
+    assert "--replace" in result.stderr
     edge.restart()
     eventually(lambda: resolves(secured, "left"))
     run_cli("members", "remove", "leaver")

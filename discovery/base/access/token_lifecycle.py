@@ -20,8 +20,6 @@ State = Literal["valid", "expiring", "expired"]
 SHORT_LIFETIME_MS: Final = 24 * 3_600_000
 """A token with at most this lifetime is meant to expire."""
 NOTICE_MS_MAX: Final = 30 * 24 * 3_600_000
-PARKED_MS: Final = 7 * 24 * 3_600_000 + 1
-"""How long the tokens of a host that has left wait for it. The odd millisecond tells this from an operator's TTL."""
 _SEPARATOR: Final = "~"
 _LOGIN_NAME: Final = re.compile(r"jwt-(.+)-[0-9a-f]{12}-[0-9a-f]{8}")
 _CLOCK_SKEW_MS: Final = 60_000  # the leader sets the start of a lifetime, and the receiving node its end
@@ -132,25 +130,10 @@ def extend(token: Token, ttl_ms: int | None, now_ms: int) -> Token:
     return replace(token, expires_ms=expires_ms, renewed_ms=now_ms, old_secrets=old_secrets(token, now_ms))
 
 
-def park(token: Token, now_ms: int) -> Token:
-    """Let a token that would never expire do so, unless its host returns in time."""
-    return token if token.expires_ms else replace(token, expires_ms=now_ms + PARKED_MS, renewed_ms=now_ms)
-
-
-def is_parked(token: Token) -> bool:
-    """Return whether a token has its expiry from :func:`park`."""
-    return lifetime_ms(token) == PARKED_MS
-
-
-def unpark(token: Token, now_ms: int) -> Token:
-    """Undo :func:`park`, unless it is too late."""
-    return extend(token, None, now_ms) if is_parked(token) and not is_expired(token, now_ms) else token
-
-
 def notice_ms(token: Token) -> int:
     """Return how long before its expiry a token needs attention: a quarter of its lifetime, or 0 for no warning."""
     lifetime = lifetime_ms(token) or 0
-    if lifetime <= SHORT_LIFETIME_MS + _CLOCK_SKEW_MS or is_for_joining(token) or is_parked(token):
+    if lifetime <= SHORT_LIFETIME_MS + _CLOCK_SKEW_MS or is_for_joining(token):
         return 0
     return min(lifetime // 4, NOTICE_MS_MAX)
 

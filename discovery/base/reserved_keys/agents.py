@@ -37,7 +37,13 @@ STILL_ALIVE: Final = FieldError("replace", "must not displace a host that runs")
 """Is among them too if a join may succeed once the lease of the name's holder has expired."""
 SILENCE_FOR_JOIN_S: Final = 15 * 60.0
 """After a failure this long, another host may join with an edge's name without ``--replace``."""
+AWAY_MS: Final = 7 * 24 * 3_600_000
+"""How long the cluster waits for an edge that is :class:`Away`."""
 LEAVE_NEEDS_UPGRADE: Final = "an edge can leave once all nodes are upgraded; until then, use `discovery members remove`"
+LOST_NAME: Final = (
+    "another host has joined with this edge's name. Empty this host's configuration and data directories, and run "
+    "`discovery join` with another --id (docs/edge.md#short-lived-hosts)"
+)
 DUPLICATE_REMEDY: Final = (
     "stop the second one. If it is a copy of a disk, empty its configuration and data directories and run `discovery "
     "join` there (docs/deploy/hosts.md#vm-images). A host that has not joined only needs another --id"
@@ -61,6 +67,27 @@ def is_loopback(address: str) -> bool:
 def renewal_digest(key: str) -> str:
     """Return ``AgentInfo.renewal`` for a key."""
     return hashlib.sha256(key.encode(errors="replace")).hexdigest()
+
+
+class Away(msgspec.Struct, frozen=True):
+    """An edge that has left or was reaped. It keeps its holds, marks and tokens. This is a stored format.
+
+    Args:
+        id: that of its agent, by which the cluster tells its return from another machine.
+        addresses: those that it has reported, starting with its agent's.
+        since_ms: the Unix time at which it left or failed.
+        is_name_free: it is ephemeral and has said that it stops, so any host may join with its name.
+    """
+
+    id: str
+    addresses: tuple[str, ...]
+    since_ms: int
+    is_name_free: bool = False
+
+    @property
+    def until_ms(self) -> int:
+        """When the cluster stops waiting for it."""
+        return self.since_ms + AWAY_MS
 
 
 class AgentInfo(msgspec.Struct, frozen=True, omit_defaults=True):

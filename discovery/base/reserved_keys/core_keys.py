@@ -18,6 +18,7 @@ ALIVE: Final = "consul/alive/"  # SERVICE/INSTANCE/CHECK or /AGENT/CHECK, which 
 SETTINGS: Final = "consul/settings"  # a single key with the cluster settings
 HOLDS: Final = "consul/hold/"  # HOST or NAMESPACE/SERVICE/ID: what operators want for it
 SUSPECTS: Final = "consul/suspect/"  # AGENT: the Unix ms at which its host was marked
+AWAY: Final = "consul/away/"  # AGENT: an edge that has left or was reaped, and may return
 ISSUERS: Final = "consul/issuer/"  # the trusted issuers of JWTs; the value of a removed one is empty
 REBUILT: Final = "consul/rebuilt"  # a single key with the Unix time of `discovery init --restore`
 WITHHELD: Final = "consul/withheld"  # a single key that only a state without the keys of users has

@@ -25,7 +25,7 @@ from discovery.base.reserved_keys import (
     service_addresses,
     sync_keys,
 )
-from discovery.base.reserved_keys.agents import StoredSettings
+from discovery.base.reserved_keys.agents import Away, StoredSettings
 from discovery.base.reserved_keys.core_keys import decode
 from discovery.base.reserved_keys.issuer_record import Issuer
 from discovery.base.reserved_keys.issuer_rules import protects_nothing
@@ -183,6 +183,7 @@ TABLE: Final = (
     Entry(core_keys.SETTINGS, "the cluster settings", _record(StoredSettings), "settings", has_agent_records=True),
     Entry(core_keys.HOLDS, "a drain, a maintenance or a weight", _is_hold, "maintenance"),
     Entry(core_keys.SUSPECTS, "the mark of a suspect host", _is_number, has_agent_records=True),
+    Entry(core_keys.AWAY, "an edge that may return", _record(Away), level=feature_levels.EPHEMERAL_EDGES),
     Entry(core_keys.ISSUERS, "an issuer of JWTs", _is_issuer, "issuers"),
     Entry(core_keys.REBUILT, "the time of a rebuild", _is_number),
     Entry(host_tokens.TOMBSTONES, "the time at which a host was removed", _is_number),

@@ -22,6 +22,7 @@ The other subjects are:
 - :mod:`.agent_membership`: register and remove agents.
 - :mod:`.active_checks`: give stored checks to the check engine, and record its results.
 - :mod:`.failed_agents` and :mod:`.host_holds`: when a silent host is removed, and which holds end with it.
+- :mod:`.away_hosts`: the edges that have left and may return.
 - :mod:`.check_reaper`: the leader's task that expires checks, and removes what has failed for too long.
 - :mod:`.sessions`: end sessions and release their locks.
 """

@@ -1,16 +1,22 @@
 """Register and remove agents, and decide who may use a name.
 
 An agent is a node record with a role. It is alive while its liveness key exists, which a lease keeps in the store.
+
+An edge that leaves, or is reaped as ephemeral, is *away*: it has no agent, but keeps its holds, marks and tokens. That
+ends when it returns, when another machine takes its name, when an operator removes it, or after seven days.
 """
 
 import hashlib
+import time
 from collections.abc import Awaitable, Callable, Collection, Iterator
 from typing import Final
 
+import msgspec
 from msgspec.structs import replace
 
 from discovery.base import feature_levels, limits
 from discovery.base.access import host_tokens
+from discovery.base.command import Delete
 from discovery.base.errors import Conflict, NotFound
 from discovery.base.reserved_keys import catalog_names, core_keys
 from discovery.base.reserved_keys.agents import (
@@ -21,13 +27,14 @@ from discovery.base.reserved_keys.agents import (
     TAKEN_NAME,
     TTL_MS,
     AgentInfo,
+    Away,
     is_loopback,
     liveness_key,
 )
 from discovery.base.reserved_keys.catalog_records import NodeRecord, encode, find_node
 from discovery.base.traffic import placement
 from discovery.base.validation import address_rules
-from discovery.cluster.catalog import host_holds, node_plan
+from discovery.cluster.catalog import away_hosts, host_holds, node_plan
 from discovery.cluster.catalog.instance_plan import NODE_SERVICES_PER_PLAN
 from discovery.cluster.catalog.planner import CatalogPlan
 from discovery.cluster.catalog.writer import CatalogWriter
@@ -36,6 +43,7 @@ from discovery.cluster.registry.served import ServedRegistry
 from discovery.cluster.store import Store
 
 _LIVENESS_SUFFIX: Final = f"/{LIVENESS_CHECK}"
+type _Guard = Callable[[CatalogPlan, str], None]  # raises if the agent with that name must stay
 
 
 def find(store: Store, name: str) -> NodeRecord | None:
@@ -168,6 +176,8 @@ def plan_registration(
             if catalog.plan.full or len(catalog.instances.affected) >= NODE_SERVICES_PER_PLAN:
                 return False
     node_plan.put_agent(catalog, node, TTL_MS)
+    if catalog.plan.store.key(core_keys.AWAY + node.name) is not None:
+        catalog.plan.delete(core_keys.AWAY + node.name)
     return True
 
 
@@ -216,10 +226,13 @@ async def register(
         if not await is_gone(holder):
             raise _taken(node, holder)
         gone = holder
+    away = away_hosts.find(registry.store, node.name)
+    if away is not None and away.id != id:
+        if node.role == "node":  # the join of an edge has replaced that token
+            await host_removal.revoke(registry, host_tokens.of_edge(node.name), actor)
+        await _forget(registry, node.name, actor, by_operator=False)
     while not await CatalogWriter(registry, actor).run(lambda catalog: plan_registration(catalog, node, members, gone)):
         pass
-    if holder is None and node.role == "edge":
-        await host_removal.unpark(registry, node.name, actor)
     return _digest(encode(node))
 
 
@@ -235,39 +248,57 @@ def require_failed(catalog: CatalogPlan, name: str) -> None:
         raise Conflict(f"agent {name} is alive: stop it, wait {TTL_MS // 1000} s until it has failed, and try again")
 
 
-async def _retire(
-    registry: ServedRegistry, name: str, actor: str, require: Callable[[CatalogPlan, str], None], *, is_planned: bool
+async def _remove_services(
+    registry: ServedRegistry, name: str, actor: str, require: _Guard, *, is_planned: bool = False
 ) -> None:
-    """Remove an agent's local services, the holds of its host, and the agent. Every removal takes this way.
+    """Remove an agent's local services. If that ``is_planned``, they do not count as lost."""
 
-    The services go first, so that the end of a hold gives them no traffic. The agent goes last, so that whoever
-    repeats an interrupted removal still finds it.
-
-    Args:
-        require: raises if the agent must stay.
-        is_planned: the services do not count as lost.
-    """
-
-    def remove_services(catalog: CatalogPlan) -> None:
+    def plan(catalog: CatalogPlan) -> None:
         require(catalog, name)
         node_plan.remove_local_services(catalog, name, is_planned or None)
 
-    def remove_agent(catalog: CatalogPlan) -> None:
+    await CatalogWriter(registry, actor).request(plan)
+
+
+async def _remove_agent(
+    registry: ServedRegistry, name: str, actor: str, require: _Guard, away: Away | None = None
+) -> None:
+    """Remove an agent, and in the same write record that it is ``away``."""
+
+    def plan(catalog: CatalogPlan) -> None:
         require(catalog, name)
+        if away is not None:
+            catalog.plan.ensure(core_keys.AWAY + name, msgspec.json.encode(away))
         node_plan.remove_agent(catalog, name)
 
-    await CatalogWriter(registry, actor).request(remove_services)
-    await host_holds.end(registry, name, actor)
-    await CatalogWriter(registry, actor).request(remove_agent)
+    await CatalogWriter(registry, actor).request(plan)
 
 
-async def remove(registry: ServedRegistry, name: str, actor: str, *, even_if_alive: bool = False) -> str:
+def _away(agent: NodeRecord, silent_s: float, *, is_name_free: bool) -> Away:
+    since_ms = round((time.time() - silent_s) * 1000)
+    return Away(agent.id, tuple(host_holds.addresses_of(agent)), since_ms, is_name_free)
+
+
+async def _forget(registry: ServedRegistry, name: str, actor: str, *, by_operator: bool) -> None:
+    """End the holds and the logins of a host that is gone. Its record goes last, because it marks the work as due."""
+    await host_holds.end(registry, name, actor, by_operator=by_operator)
+    await host_removal.revoke_logins(registry, name, actor)
+    if registry.store.key(core_keys.AWAY + name) is not None:
+        await registry.write(Delete(core_keys.AWAY + name), actor=actor)
+
+
+async def remove(
+    registry: ServedRegistry, name: str, actor: str, *, even_if_alive: bool = False, by_operator: bool = True
+) -> str:
     """Remove an agent with its local services and its host's holds, and revoke the token from its join.
 
     The token goes first, so that the agent cannot register again. It is also revoked if the agent was already reaped.
+    The services go before the holds, whose end must give them no traffic. The agent goes last, so that whoever repeats
+    an interrupted removal still finds it.
 
     Args:
         even_if_alive: also remove a running edge, if it has such a token.
+        by_operator: as in :func:`.host_holds.end`.
 
     Returns:
         The name of that token, also if an earlier removal has revoked it; empty if the agent had none.
@@ -278,43 +309,50 @@ async def remove(registry: ServedRegistry, name: str, actor: str, *, even_if_ali
     await registry.barrier()
     agent, token = find(registry.store, name), host_tokens.of_edge(name)
     is_node = agent is not None and agent.role == "node"
-    has_joined = host_removal.has_joined(registry.store, token)
     if is_node and registry.is_member(name):  # its host stays in the cluster, and so keeps its holds
         await remove_record(registry, name, actor)
         return ""
-    if is_node or not has_joined or (is_alive(registry.store, name) and not even_if_alive):
-        await _retire(registry, name, actor, require_failed, is_planned=False)
-        await host_removal.revoke_logins(registry, name, actor)
-        return ""
-    await host_removal.revoke(registry, token, actor)
-    await host_removal.revoke_logins(registry, name, actor)
-    if agent is None:
-        await host_holds.end(registry, name, actor)
+    may_run = is_alive(registry.store, name) and not even_if_alive
+    revokes_token = host_removal.has_joined(registry.store, token) and not (is_node or may_run)
+    if revokes_token:
+        await host_removal.revoke(registry, token, actor)
+
+    if agent is None and (revokes_token or away_hosts.find(registry.store, name)):
+        await _forget(registry, name, actor, by_operator=by_operator)
     else:
-        await _retire(registry, name, actor, lambda catalog, name: None, is_planned=False)
-    return token
+        require: _Guard = (lambda catalog, name: None) if revokes_token else require_failed
+        await _remove_services(registry, name, actor, require)
+        await _forget(registry, name, actor, by_operator=by_operator)
+        await _remove_agent(registry, name, actor, require)
+    return token if revokes_token else ""
 
 
 async def remove_record(registry: ServedRegistry, name: str, actor: str) -> None:
     """Remove a failed agent with its local services, although its host is not gone. Raises as :func:`remove`."""
-
-    def remove_agent(catalog: CatalogPlan) -> None:
-        require_failed(catalog, name)
-        node_plan.remove_agent(catalog, name)
-
-    await CatalogWriter(registry, actor).request(remove_agent)
+    await _remove_agent(registry, name, actor, require_failed)
     await host_removal.revoke_logins(registry, name, actor)
 
 
-async def reap(registry: ServedRegistry, name: str, actor: str) -> None:
+async def reap(registry: ServedRegistry, name: str, failed_s: float, actor: str) -> None:
     """Remove an agent that has been silent for too long. It keeps its token. Raises as :func:`remove`."""
+    await _remove_services(registry, name, actor, require_failed)
     agent = find(registry.store, name)
-    if agent is not None and agent.ephemeral:
-        await host_removal.park(registry, name, actor)  # if it is back by now, its next heartbeat undoes this
-        await _retire(registry, name, actor, require_failed, is_planned=False)
-    else:
-        await _retire(registry, name, actor, require_failed, is_planned=False)
-        await host_removal.revoke_logins(registry, name, actor)
+    if agent is None:
+        return
+    # Every reaped agent passes through being away, because that keeps the instances of its silent host suspect.
+    away = _away(agent, failed_s, is_name_free=False) if registry.level >= feature_levels.EPHEMERAL_EDGES else None
+    await _remove_agent(registry, name, actor, require_failed, away)
+    if not agent.ephemeral:  # the cluster has waited for it already
+        await _forget(registry, name, actor, by_operator=False)
+
+
+async def give_up(registry: ServedRegistry, name: str, actor: str) -> None:
+    """Stop waiting for a host that is away: revoke its tokens and end its holds. Raises ServerError."""
+    if find(registry.store, name) is not None:  # a restore has brought back the record of a host that has returned
+        await registry.write(Delete(core_keys.AWAY + name), actor=actor)
+    elif away_hosts.find(registry.store, name) is not None:
+        await host_removal.revoke(registry, host_tokens.of_edge(name), actor)
+        await _forget(registry, name, actor, by_operator=False)
 
 
 async def leave(registry: ServedRegistry, name: str, lock: str, actor: str) -> None:
@@ -333,10 +371,10 @@ async def leave(registry: ServedRegistry, name: str, lock: str, actor: str) -> N
             raise Conflict(f"the name {name} is registered by another process, which stays in the cluster")
 
     await registry.barrier()
-    if registry.level < feature_levels.EPHEMERAL_EDGES:  # an older node would not unpark its token
+    if registry.level < feature_levels.EPHEMERAL_EDGES:  # an older node would not notice its return
         raise Conflict(LEAVE_NEEDS_UPGRADE)
-    if find(registry.store, name) is None:
+    agent = find(registry.store, name)
+    if agent is None:
         return
-    await CatalogWriter(registry, actor).run(lambda catalog: require_holder(catalog, name))
-    await host_removal.park(registry, name, actor)
-    await _retire(registry, name, actor, require_holder, is_planned=True)
+    await _remove_services(registry, name, actor, require_holder, is_planned=True)
+    await _remove_agent(registry, name, actor, require_holder, _away(agent, 0, is_name_free=agent.ephemeral))

@@ -17,7 +17,7 @@ from discovery.base.errors import ClientError, Conflict, NotFound, RegistryError
 from discovery.base.model import Change, ChangeSet, InstanceRecord
 from discovery.base.reserved_keys import catalog_names, core_keys
 from discovery.base.reserved_keys.catalog_records import MAINTENANCE, CheckRecord, ServiceRecord
-from discovery.cluster.catalog import agent_membership, check_plan, service_plan
+from discovery.cluster.catalog import agent_membership, away_hosts, check_plan, service_plan
 from discovery.cluster.catalog.failed_agents import FailedAgents
 from discovery.cluster.catalog.plan import BatchPlan, PlannedCatalog
 from discovery.cluster.catalog.planner import CatalogPlan
@@ -31,6 +31,7 @@ logger: Final = logging.getLogger(__name__)
 
 BATCH_SIZE: Final = 32  # keys processed concurrently, about 2 ms per event loop iteration
 ACTOR: Final = "consul"
+AWAY_INTERVAL_S: Final = 60.0  # how often the leader looks for hosts that have been away for too long
 
 
 def _is_planned(change_set: ChangeSet, command: Command | None) -> bool:
@@ -71,6 +72,7 @@ class CheckReaper(LeaderLoop):
         self._agents = FailedAgents()
         self._agents.load(registry.store, clock())
         registry.fleet_samples.append(self._agents.samples)
+        self._away_checked_at = clock()
         self._sessions = SessionReaper(registry, ACTOR)
         registry.waiting.catalog_listeners.append(self)
 
@@ -150,6 +152,7 @@ class CheckReaper(LeaderLoop):
         is_done = await self._sessions.process_due()
         members = {member.id for member in self._registry.status().members}
         await self._in_batches(self._remove_agent, self._agents.due(self._registry.store, members, self._clock()))
+        await self._give_up_away_hosts()
         if self._due or self._sessions.due:
             self.wake()
         return is_done
@@ -220,7 +223,7 @@ class CheckReaper(LeaderLoop):
     async def _remove_agent(self, name: str) -> None:
         try:
             if self._agents.is_overdue(self._registry.store, name, self._clock()):
-                await agent_membership.reap(self._registry, name, ACTOR)
+                await agent_membership.reap(self._registry, name, self.failed_s(name), ACTOR)
             else:  # a recovery or a rebuild has dropped this member, whose host is expected to join again
                 await agent_membership.remove_record(self._registry, name, ACTOR)
             logger.info("removed the failed agent %s with its local services", name)
@@ -229,6 +232,15 @@ class CheckReaper(LeaderLoop):
         except ClientError:
             self._agents.forget(name)  # the rejection is permanent
             raise
+
+    async def _give_up_away_hosts(self) -> None:
+        if self._clock() - self._away_checked_at < AWAY_INTERVAL_S:
+            return
+        self._away_checked_at = self._clock()
+        now_ms = time.time() * 1000
+        overdue = [name for name, away in away_hosts.all_hosts(self._registry.store) if away.until_ms <= now_ms]
+        for name in overdue:
+            await agent_membership.give_up(self._registry, name, ACTOR)
 
     def _critical_too_long(self) -> Sequence[str]:
         now = self._clock()

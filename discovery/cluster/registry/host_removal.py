@@ -1,18 +1,13 @@
-"""Revoke the tokens of a host that is removed, and park those of one that has left.
-
-See :mod:`discovery.base.access.host_tokens`.
-"""
+"""Revoke the tokens of a host that is removed. See :mod:`discovery.base.access.host_tokens`."""
 
 import contextlib
 import time
-from collections.abc import Callable
 from typing import Final
 
 from discovery.base import limits
 from discovery.base.access import host_tokens, token_lifecycle
-from discovery.base.command import Delete, DropToken, Put, ReplaceToken
-from discovery.base.errors import ClientError, Overloaded, PreconditionFailed
-from discovery.base.model import Token
+from discovery.base.command import Delete, DropToken, Put
+from discovery.base.errors import ClientError, Overloaded
 from discovery.cluster.registry.served import ServedRegistry
 from discovery.cluster.store import Store
 
@@ -51,36 +46,6 @@ async def revoke_logins(registry: ServedRegistry, host: str, actor: str) -> None
     for token in registry.store.tokens():
         if token_lifecycle.login_host(token) == host:
             await registry.write(DropToken(token.name), actor=actor)
-
-
-async def park(registry: ServedRegistry, edge: str, actor: str) -> None:
-    """Let the tokens of an edge and of its workloads expire, unless it returns in time. Raises ServerError."""
-    await _change_tokens(registry, edge, token_lifecycle.park, actor)
-
-
-async def unpark(registry: ServedRegistry, edge: str, actor: str) -> None:
-    """Undo :func:`park` for an edge that is back. Raises ServerError."""
-    await _change_tokens(registry, edge, token_lifecycle.unpark, actor)
-
-
-def is_parked(store: Store, edge: str) -> bool:
-    """Return whether the token from an edge's join is parked."""
-    token = store.token(host_tokens.of_edge(edge))
-    return token is not None and token_lifecycle.is_parked(token)
-
-
-async def _change_tokens(
-    registry: ServedRegistry, edge: str, change: Callable[[Token, int], Token], actor: str
-) -> None:
-    store = registry.store
-    tokens = [token for token in store.token_table.values() if token_lifecycle.login_host(token) == edge]
-    if is_granted(store, own := host_tokens.of_edge(edge)):
-        tokens.append(store.token_table[own])  # last, so that it shows whether the work is finished
-    for old in tokens:
-        new = change(old, time.time_ns() // 1_000_000)
-        if new != old:
-            with contextlib.suppress(PreconditionFailed):  # an operator's concurrent change wins
-                await registry.write(ReplaceToken(old, new), actor=actor)
 
 
 def _is_revocable(registry: ServedRegistry, name: str) -> bool:

@@ -52,7 +52,7 @@ class MemberReaper(LeaderLoop):
 
         Only that ends holds. The members that a recovery or a rebuild has dropped are expected to join again.
         """
-        await host_holds.end(self._registry, id, actor)
+        await host_holds.end(self._registry, id, actor, by_operator=True)
         await self.clean_up(id, actor)
 
     async def clean_up(self, id: str, actor: str) -> None:

@@ -191,6 +191,8 @@ class AgentLoop:
         pause_s = REFUSED_RETRY_S
         if isinstance(error, HostRemoved):
             self.on_removal(True)
+        elif isinstance(error, Unauthorized) and any(each.field == TAKEN_NAME.field for each in error.errors):
+            pass  # another host has joined with its name, and the error has the remedy
         elif isinstance(error, Unauthorized | Forbidden):
             rule = f"register:{PERMISSION_TARGET.namespace}/{PERMISSION_TARGET.service}"
             remedy = f"give it a token with the rule {rule} (--token-file)"

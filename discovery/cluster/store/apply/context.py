@@ -465,6 +465,18 @@ class ApplyContext:
             for record in self._catalog.on_host(host):
                 self.put_marks(record, marks.without_agent(record.spec))
 
+    def _is_away(self, host: str) -> bool:
+        return self.level >= feature_levels.EPHEMERAL_EDGES and core_keys.AWAY + host in self.tables.keys.records
+
+    def _unmark_former_agent(self, host: str) -> None:
+        """End the marks of a host without an agent. If that was reaped, its instances stay suspect until it returns."""
+        if not self._is_away(host):
+            self.unmark(host, "host", "port")
+            return
+        self.unmark(host, "port")
+        if host in self.tables.keys.suspect_hosts:  # nobody probes it any more, and no alert should name it
+            self.remove_key(core_keys.SUSPECTS + host, "deleted")
+
     def _end_marks(self, key: str) -> None:
         """End the marks that the write or removal of a key has outdated."""
         keys = self.tables.keys
@@ -475,9 +487,11 @@ class ApplyContext:
             else:  # an agent that registers has a running host
                 self.unmark(host, "host")
         elif key.startswith(core_keys.NODES) and not is_agent(stored):
-            self.unmark(key.removeprefix(core_keys.NODES), "host", "port")
+            self._unmark_former_agent(key.removeprefix(core_keys.NODES))
         elif key.startswith(core_keys.SUSPECTS) and stored is None:
-            self.unmark(key.removeprefix(core_keys.SUSPECTS), "host")
+            host = key.removeprefix(core_keys.SUSPECTS)
+            if not self._is_away(host):
+                self.unmark(host, "host")
         elif key == core_keys.SETTINGS and not stored_settings(keys.records.get).suspects:
             hosts = {marks.host_of(record.spec) for record in self._catalog.marked()}
             for host in sorted(hosts | keys.suspect_hosts.keys()):

@@ -3,6 +3,7 @@
 import uuid
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 from aiohttp import web
@@ -11,17 +12,16 @@ from hypothesis import strategies as st
 
 from discovery.api.request.context import AGENT_LOCK
 from discovery.base import feature_levels, limits
-from discovery.base.access import host_tokens, token_lifecycle
-from discovery.base.command import Evict, PutToken, SetHold, SetHostMaintenance
+from discovery.base.access import host_tokens
+from discovery.base.command import Evict, MarkHost, PutToken, SetHold, SetHostMaintenance
 from discovery.base.credentials import tokens
-from discovery.base.errors import Conflict
 from discovery.base.model import Instance
 from discovery.base.reserved_keys.agents import AgentInfo, liveness_key
 from discovery.base.reserved_keys.catalog_records import NodeRecord
 from discovery.base.traffic import nat
 from discovery.base.traffic.calls import HostCalls
-from discovery.cluster.catalog import agent_membership
-from discovery.cluster.catalog.check_reaper import CheckReaper
+from discovery.cluster.catalog import agent_membership, away_hosts
+from discovery.cluster.catalog.check_reaper import AWAY_INTERVAL_S, CheckReaper
 from discovery.cluster.catalog.failed_agents import EPHEMERAL_REAP_AFTER_S, REAP_AFTER_S
 from discovery.cluster.registry.agent_contacts import Lag
 from discovery.cluster.registry.name_claims import NameClaims
@@ -367,6 +367,21 @@ async def hold_host(registry: Any) -> None:
         await registry.write(SetHostMaintenance(host, True, "10.0.0.4" if host == "h4" else ""))
 
 
+async def wait_seven_days(leader: Leader) -> None:
+    with mock.patch("discovery.base.reserved_keys.agents.AWAY_MS", -1000):
+        leader.now += AWAY_INTERVAL_S
+        await leader.settle()
+
+
+async def go_away(client: Any, leader: Leader, way: str) -> None:
+    if way == "leave":
+        assert await leave(client) == 204
+    else:
+        await leader.fail("h4")
+        leader.now = REAP_AFTER_S
+        await leader.settle()
+
+
 @pytest.mark.parametrize("way", ["remove", "force-leave", "reap", "leave"])
 async def test_every_removal_ends_only_the_holds_of_the_host(
     client: Any, registry: Any, leader: Leader, way: str
@@ -390,15 +405,78 @@ async def test_every_removal_ends_only_the_holds_of_the_host(
         await client.request("PUT", "/v1/agent/force-leave/h4")
     elif way == "leave":
         await leave(client)
+        await wait_seven_days(leader)
     else:
         leader.now = REAP_AFTER_S
         await leader.settle()
 
     assert await statuses(client) == {}
     assert list(registry.store.held_hosts) == ["h5"]
-    assert services(registry) == {"static": "ready", "elsewhere": "draining"}
+    assert services(registry) == {"permanent": "maintenance", "static": "maintenance", "elsewhere": "draining"}
     assert registry.store.intent("default", "leased", "i").holds == ("weight",)
-    assert registry.store.intent("default", "permanent", "i").holds == ()
+    assert registry.store.intent("default", "permanent", "i").holds == ("maintenance",)
+
+
+async def test_instance_on_a_separate_lease_outlasts_its_host(client: Any, registry: Any, leader: Leader) -> None:
+    await put_agent(client)
+    lease = (await client.request("POST", "/api/v1/leases", {"ttl": 60})).json["id"]
+    body = {"address": "10.0.0.4", "host": "h4", "lease": lease}
+    await client.request("PUT", "/api/v1/namespaces/default/services/shared/instances/i", body)
+    await hold_host(registry)
+    await leader.fail("h4")
+    await client.request("DELETE", "/api/v1/agents/h4")
+    assert services(registry) == {"shared": "maintenance"}
+
+
+@pytest.mark.parametrize("way", ["leave", "reap"])
+async def test_edge_ends_no_hold_on_an_address_that_it_reports(
+    client: Any, registry: Any, leader: Leader, way: str
+) -> None:
+    await registry.write(registration(Instance("default", "pay", "i", ("10.0.0.9",)), ttl_ms=60_000))
+    await registry.write(SetHostMaintenance("10.0.0.9", True))
+    await put_agent(client, address="10.0.0.9")
+    await go_away(client, leader, way)
+    await wait_seven_days(leader)
+    assert list(registry.store.held_hosts) == ["10.0.0.9"]
+    assert services(registry) == {"pay": "maintenance"}
+
+
+@pytest.mark.parametrize("way", ["leave", "reap"])
+@pytest.mark.parametrize(("id", "held"), [(FIRST, ["h4"]), (SECOND, [])], ids=["itself", "another machine"])
+async def test_maintenance_waits_for_the_same_machine(
+    client: Any, registry: Any, leader: Leader, way: str, id: str, held: list[str]
+) -> None:
+    await join(client, registry, ephemeral=True)
+    await registry.write(SetHostMaintenance("h4", True, "10.0.0.4"))
+    await go_away(client, leader, way)
+    assert list(registry.store.held_hosts) == ["h4"]
+    await put_agent(client, id=id, ephemeral=True)
+    await wait_seven_days(leader)
+    assert list(registry.store.held_hosts) == held
+
+
+async def test_operator_ends_all_holds_of_an_edge_that_has_left(client: Any, registry: Any, leader: Leader) -> None:
+    await put_agent(client)
+    for host in ("h4", "10.0.0.4"):
+        await registry.write(SetHostMaintenance(host, True))
+    await leave(client)
+    assert (await client.request("DELETE", "/api/v1/agents/h4")).status == 204
+    assert not registry.store.held_hosts
+
+
+@pytest.mark.parametrize("ephemeral", [True, False])
+async def test_instances_of_a_reaped_host_stay_suspect_until_it_returns(
+    client: Any, registry: Any, leader: Leader, ephemeral: bool
+) -> None:
+    await put_agent(client, ephemeral=ephemeral)
+    await registry.write(registration(Instance("default", "db", "i", ("10.0.0.4",), host="h4"), ttl_ms=None))
+    await registry.write(MarkHost("h4", True, registry.store.revision))
+    await go_away(client, leader, "reap")
+    await wait_seven_days(leader)
+    assert registry.store.instance("default", "db", "i").spec.suspect == "host"
+    assert not registry.store.suspect_hosts
+    await put_agent(client, ephemeral=ephemeral)
+    assert not registry.store.instance("default", "db", "i").spec.suspect
 
 
 async def test_hold_on_the_address_of_a_successor_stays(client: Any, registry: Any, leader: Leader) -> None:
@@ -430,12 +508,11 @@ async def test_dead_ephemeral_edge_is_removed_soon_and_can_return(client: Any, r
     leader.now = EPHEMERAL_REAP_AFTER_S
     await leader.settle()
     assert await statuses(client) == {}
-    parked = registry.store.token(EDGE_TOKEN)
-    assert token_lifecycle.state(parked, parked.expires_ms - 1) == "valid"
-    assert token_lifecycle.state(parked, parked.expires_ms) == "expired"
+    assert list(away_hosts.token_deadlines_ms(registry.store)) == [EDGE_TOKEN]
 
     await put_agent(client, ephemeral=True)
-    assert registry.store.token(EDGE_TOKEN).expires_ms == 0
+    await wait_seven_days(leader)
+    assert registry.store.token(EDGE_TOKEN) is not None
 
 
 async def test_ephemeral_edge_stays_while_the_brake_keeps_its_services(
@@ -450,24 +527,16 @@ async def test_ephemeral_edge_stays_while_the_brake_keeps_its_services(
     assert services(registry) == {"local": "ready"}
 
 
-async def test_heartbeat_unparks_token_of_edge_that_returned_during_its_removal(
-    client: Any, registry: Any, leader: Leader
-) -> None:
-    registered = await join(client, registry, ephemeral=True)
-    with pytest.raises(Conflict):
-        await agent_membership.reap(registry, "h4", "test")
-    await heartbeat(client, registered)
-    assert registry.store.token(EDGE_TOKEN).expires_ms == 0
-
-
-async def test_logins_wait_for_an_edge_that_has_left(client: Any, registry: Any, leader: Leader) -> None:
+async def test_tokens_wait_seven_days_for_an_edge_that_has_left(client: Any, registry: Any, leader: Leader) -> None:
     name = f"jwt-nomad-{'0' * 12}-00000004"
-    await put_agent(client)
+    await join(client, registry)
     await registry.write(PutToken(tokens.generate(name, ("read",))[1]), actor="10.0.0.4 jwt:nomad@h4")
     await leave(client)
-    assert token_lifecycle.is_parked(registry.store.token(name))
-    await put_agent(client)
-    assert registry.store.token(name).expires_ms == 0
+    leader.now = AWAY_INTERVAL_S
+    await leader.settle()
+    assert {token.name for token in registry.store.tokens()} == {name, EDGE_TOKEN}
+    await wait_seven_days(leader)
+    assert not registry.store.tokens()
 
 
 async def test_only_the_holder_of_a_name_can_leave(client: Any, registry: Any, leader: Leader) -> None:
