@@ -1,10 +1,12 @@
-"""Read the TCP sockets of any process's network namespace from ``/proc``. This needs no privilege.
+"""Read the sockets of any process's network namespace from ``/proc``. This needs no privilege.
 
 sock_diag(7) is faster, but only shows the caller's own namespace. All functions raise OSError.
 """
 
 import contextlib
+import io
 import ipaddress
+import itertools
 import os
 import struct
 from collections.abc import Iterator
@@ -12,8 +14,11 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 _LISTENING: Final = b"0A"
+_UNCONNECTED: Final = b"07"  # of UDP
 _CONNECTED: Final = (b"01", b"08")  # established, and closed by a caller that has given up
 _LOCAL, _REMOTE, _STATE, _QUEUES, _INODE = 1, 2, 3, 4, 9  # the columns of /proc/net/tcp
+_SUMMARY_BYTES_MAX: Final = 16_384
+_READ_BYTES: Final = 2048  # the kernel prepares a page for each read, so only the last read returns less than this
 
 
 class Listener(NamedTuple):
@@ -32,30 +37,41 @@ class Listener(NamedTuple):
 
 def count(pid: int) -> int:
     """Return the number of sockets of all kinds, including connections that wait to be accepted. This is cheap."""
-    with open(f"/proc/{pid}/net/sockstat", "rb", buffering=0) as file:
-        _, _, used = file.read(64).split()[:3]  # the first line is "sockets: used 12"
+    _, _, used, _ = _read_summary(f"/proc/{pid}/net/sockstat").split(maxsplit=3)  # it starts with "sockets: used 12"
     return int(used)
+
+
+def count_in_table(directory: str, table: str) -> int | None:
+    """Return the number of sockets in ``tcp``, ``tcp6``, ``udp`` or ``udp6``, if the kernel says. This is cheap too."""
+    summary = "sockstat6" if table.endswith("6") else "sockstat"
+    with contextlib.suppress(FileNotFoundError):
+        _, found, rest = _read_summary(f"{directory}/net/{summary}").partition(f"{table.upper()}: inuse ".encode())
+        if found:
+            return int(rest.split()[0])
+    return None
 
 
 def established(pid: int) -> int:
     """Return the number of TCP connections. This is cheap too."""
-    with open(f"/proc/{pid}/net/snmp", "rb") as file:
-        names, values = (line.split() for line in file if line.startswith(b"Tcp:"))
+    lines = _read_summary(f"/proc/{pid}/net/snmp").splitlines()
+    names, values = (line.split() for line in lines if line.startswith(b"Tcp:"))
     return int(values[names.index(b"CurrEstab")])
 
 
 def listeners(directory: str = "/proc") -> Iterator[Listener]:
     """Yield the listening sockets of this namespace, or of the process with the directory ``/proc/PID``.
 
-    This takes milliseconds, because the kernel searches the whole host's table.
+    This takes about a millisecond for each IP version in use, because the kernel searches the whole host's table.
     """
     for table in ("tcp", "tcp6"):
-        for row in _rows(directory, table):
-            if row[_STATE] != _LISTENING:  # the listening sockets come first
-                break
-            address, _, port = row[_LOCAL].partition(b":")
-            _, _, queued = row[_QUEUES].partition(b":")
-            yield Listener(_parse_address(address), int(port, 16), int(queued, 16), int(row[_INODE]))
+        # The listening sockets come first.
+        yield from map(_listener, itertools.takewhile(lambda row: row[_STATE] == _LISTENING, _rows(directory, table)))
+
+
+def has_udp_listener(directory: str) -> bool:
+    """Return whether a UDP socket takes datagrams from other namespaces. That of an unconnected client does too."""
+    rows = itertools.chain(_rows(directory, "udp"), _rows(directory, "udp6"))
+    return any(row[_STATE] == _UNCONNECTED and not _listener(row).is_loopback for row in rows)
 
 
 def held_by(pid: int | str) -> set[int]:
@@ -92,11 +108,38 @@ def waiting(pid: int, port: int) -> set[bytes]:
     return found
 
 
+def _read_summary(path: str) -> bytes:
+    """Return a file that the kernel writes in one piece. A file object would cost more than the read itself."""
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        return os.read(descriptor, _SUMMARY_BYTES_MAX)
+    finally:
+        os.close(descriptor)
+
+
 def _rows(directory: str, table: str) -> Iterator[list[bytes]]:
+    if count_in_table(directory, table) == 0:  # the search would take just as long
+        return
     # The table is missing if the process has exited, or the kernel has no IPv6.
-    with contextlib.suppress(FileNotFoundError), open(f"{directory}/net/{table}", "rb") as file:
-        file.readline()  # the header
-        yield from map(bytes.split, file)
+    with contextlib.suppress(FileNotFoundError), open(f"{directory}/net/{table}", "rb", buffering=0) as file:
+        yield from map(bytes.split, itertools.islice(_lines(file), 1, None))  # the first line is the header
+
+
+def _lines(file: io.FileIO) -> Iterator[bytes]:
+    """Yield the lines of a table. A buffered file would read once more at the end, which repeats the whole search."""
+    rest = b""
+    while True:
+        data = file.read(_READ_BYTES)
+        *lines, rest = (rest + data).split(b"\n")
+        yield from lines
+        if len(data) < _READ_BYTES:
+            return
+
+
+def _listener(row: list[bytes]) -> Listener:
+    address, _, port = row[_LOCAL].partition(b":")
+    _, _, queued = row[_QUEUES].partition(b":")
+    return Listener(_parse_address(address), int(port, 16), int(queued, 16), int(row[_INODE]))
 
 
 def _parse_address(address: bytes) -> ipaddress.IPv4Address | ipaddress.IPv6Address:

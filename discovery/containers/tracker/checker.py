@@ -9,7 +9,7 @@ instance suspect (:mod:`.ports`).
 
 import asyncio
 import ipaddress
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -38,10 +38,16 @@ class _Probe:
 
 
 class ClaimChecker:
-    """The checks of one engine's containers. ``host`` is the tracker's name in ``User-Agent``."""
+    """The checks of one engine's containers. ``host`` is the tracker's name in ``User-Agent``.
+
+    Attributes:
+        on_health_change: called with a container's ID before another status of its instances is passed on.
+    """
 
     def __init__(self, sink: ClaimSink, host: str, telemetry: Telemetry, tasks: TrackerTasks) -> None:
         self.claims: Final[dict[str, tuple[Sequence[Claim], Cause]]] = {}
+        self.on_health_change: Callable[[str], None] = lambda _: None
+        self._statuses: dict[str, list[str]] = {}  # those that were last passed on, by container
         self._sink: Final = sink
         self._prober: Final = Prober(host, Allowlist())
         self._telemetry: Final = telemetry
@@ -76,6 +82,11 @@ class ClaimChecker:
             results = [self._probes[container][claim.started_at, check].passes for check in claim.checks]
             if None not in results:
                 checked.append(claim if all(results) or claim.status != "ready" else replace(claim, status="not_ready"))
+        before = self._statuses.pop(container, None)
+        if checked:
+            self._statuses[container] = [claim.status for claim in checked]
+            if before not in (None, self._statuses[container]):
+                self.on_health_change(container)
         self._sink.set_claims(container, checked, cause)
 
     async def _probe(self, claim: Claim, check: Check) -> None:

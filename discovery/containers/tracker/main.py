@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from itertools import chain
 from pathlib import Path
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from aiohttp import web
 
@@ -59,8 +59,14 @@ ABANDONED: Final = conditions.Condition(
 )
 
 
-Describe = Callable[[Container], dict[str, str]]
-"""Returns what the tracker has observed of a running container, as metadata."""
+class Observed(NamedTuple):
+    """What the tracker has observed of a running container. ``meta`` is for its instances."""
+
+    meta: dict[str, str]
+    has_never_listened: bool = False
+
+
+Describe = Callable[[Container], Observed]
 
 
 class Network(Protocol):
@@ -159,6 +165,7 @@ class Tracker:
         inventory = Inventory(url, options.sources, self._telemetry, self._tasks, follows_all=follows_all)
         sink = network.sink if network else self._reconciler
         watcher = EngineWatcher(inventory, sink, options, self._telemetry, self._tasks, self._on_resync)
+        watcher.checker.on_health_change = partial(self._read_ports, watcher)
         if self._board is not None:
             settings = self._settings
             flaws = ResolverWatcher(inventory, self._tasks, settings.dns_listen, settings.host_address)
@@ -171,13 +178,19 @@ class Tracker:
             self._tasks.spawn("names", names.run())
         return watcher
 
-    def _describe(self, watcher: EngineWatcher, flaws: ResolverWatcher, container: Container) -> dict[str, str]:
+    def _read_ports(self, watcher: EngineWatcher, id: str) -> None:
+        """Let a new status be registered together with the port whose opening or closing may have caused it."""
+        if watcher.is_visible(id):
+            self._ports.read_now(watcher.running[id].pid)
+
+    def _describe(self, watcher: EngineWatcher, flaws: ResolverWatcher, container: Container) -> Observed:
         meta: dict[str, str] = {container_meta.DNS_FLAW: dict(flaws.flaws()).get(container.name, "")}
         has_own_sockets = watcher.is_visible(container.id) and container.network_mode != "host"
         ports = self._ports.accepting(container.pid) if has_own_sockets else None
-        if ports is not None:
-            meta[container_meta.LISTENING] = container_meta.listening_text(ports)
-        return meta
+        if ports is None:
+            return Observed(meta)
+        meta[container_meta.LISTENING] = container_meta.listening_text(ports)
+        return Observed(meta, self._ports.has_never_listened(container.pid))
 
     async def run(self, stop: asyncio.Event) -> None:
         """Run until ``stop`` is set."""

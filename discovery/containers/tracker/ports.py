@@ -4,8 +4,9 @@ The daemon makes the instances of such containers suspect. The evidence is that 
 (:mod:`discovery.host.agent.closed_ports`) or stopped accepting (:mod:`discovery.host.checks.accept_queues`), or a
 failed probe.
 
-Listing a container's listeners takes milliseconds. That is done only if its number of sockets or connections has
-changed, as it does with each call to a stalled port, or if connections waited in the previous round.
+Listing a container's listeners takes a millisecond, so each container has its turn every few seconds. It is read sooner
+if its numbers of sockets have changed, as they do with each call to a stalled port, or if connections waited in the
+previous round. Those numbers are only a hint: one socket may close as another opens.
 """
 
 import asyncio
@@ -14,8 +15,8 @@ import itertools
 import math
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Final
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -30,23 +31,28 @@ POLL_S: Final = 0.5
 SEARCH_SHARE_MAX: Final = 0.05
 """The share of a core for the containers whose sockets have changed. With many, some rounds skip that search."""
 SEARCH_INTERVAL_S_MAX: Final = 3.0
+FULL_READ_S: Final = 3.0
+FULL_READ_SHARE_MAX: Final = 0.03
+"""The share of a core for the other containers. With over about a hundred, their turns come less often."""
 
 _Port = tuple[int, int]
 """The pid of a container's main process, and one of its ports."""
 
 
 class Ports(msgspec.Struct, frozen=True):
-    """The TCP ports of one run of a container.
+    """The ports of one run of a container. The sets have TCP ports.
 
     Args:
         listening: those that do not listen only on loopback.
         ever_listening: those that have been among them.
         stalled: those that leave connections waiting.
+        has_listened: whether any port has listened beyond loopback, also for UDP.
     """
 
     listening: frozenset[int] = frozenset()
     ever_listening: frozenset[int] = frozenset()
     stalled: frozenset[int] = frozenset()
+    has_listened: bool = False
 
     @property
     def accepting(self) -> frozenset[int]:
@@ -63,13 +69,21 @@ class Ports(msgspec.Struct, frozen=True):
         return None if self.stalled.isdisjoint(registered) else "queue"
 
 
+class _Sockets(NamedTuple):
+    """The result of reading a container. UDP is read only until the container has listened."""
+
+    listeners: list[proc_sockets.Listener]
+    has_udp: bool
+
+
 class ContainerPorts:
     """The containers of all engines.
 
     Args:
         visible: returns the pid and the claims of each container whose process this tracker can see.
         failing: returns the instances whose last probe has failed.
-        on_change: called with the ID of a container whose :meth:`accepting` ports have changed.
+        on_change: called with the ID of a container for which :meth:`accepting` or :meth:`has_never_listened` has
+            changed.
     """
 
     def __init__(
@@ -83,7 +97,8 @@ class ContainerPorts:
         self._on_change: Final = on_change
         self._queues: Final = AcceptQueues[_Port]()
         self._ports: dict[int, Ports] = {}  # by pid, like the following
-        self._counts: dict[int, tuple[int, int]] = {}
+        self._counts: dict[int, tuple[int | None, ...]] = {}
+        self._read_s: dict[int, float] = {}
         self._backed_up: set[int] = set()
         self._search_s = -math.inf  # the time of the next search
         self._error = ""
@@ -97,9 +112,18 @@ class ContainerPorts:
     def accepting(self, pid: int) -> frozenset[int] | None:
         """Return the ports at which a visible container accepts connections, or ``None`` if they cannot be read."""
         if pid not in self._ports:  # a new container or a new tracker must not register a guess
-            with self._reading():
-                self._ports[pid] = _updated(Ports(), proc_sockets.listeners(f"/proc/{pid}"), frozenset())
+            self.read_now(pid)
         return self._ports[pid].accepting if pid in self._ports else None
+
+    def has_never_listened(self, pid: int) -> bool:
+        """Return whether a container's sockets have been read, and no read has found a listener."""
+        return pid in self._ports and not self._ports[pid].has_listened
+
+    def read_now(self, pid: int) -> None:
+        """Read a visible container out of turn. ``on_change`` is not called."""
+        before = self._ports.get(pid, Ports())
+        with self._reading():
+            self._ports[pid] = _updated(before, _read_sockets(pid, before), before.stalled)
 
     async def run(self, report: Callable[[Doubts], None]) -> None:
         """Report the doubts in each round in which there are any, and once when they have ended."""
@@ -115,21 +139,29 @@ class ContainerPorts:
         """Do one round, and return the doubted instances."""
         containers = dict(self._visible())
         self._ports = {pid: ports for pid, ports in self._ports.items() if pid in containers}
+        self._read_s = {pid: self._read_s.get(pid, -math.inf) for pid in containers}
         active = self._backed_up & containers.keys()
         if now >= self._search_s:
             self._error = ""
             active |= self._with_other_sockets(containers)
-        read = {pid: containers[pid] for pid in active}
-        if read:
-            listeners, stalled = await asyncio.to_thread(self._read, read, now)
-        else:
-            listeners, stalled = self._read(read, now)  # this reads nothing
+        due = [pid for pid, read_s in self._read_s.items() if now - read_s >= FULL_READ_S and pid not in active]
+        due.sort(key=self._read_s.__getitem__)
 
-        for pid, found in listeners.items():
-            before = self._ports.get(pid, Ports())
+        known = dict(self._ports)
+        if active or due:
+            found, stalled = await asyncio.to_thread(self._read, containers, known, active, due, now)
+        else:
+            found, stalled = self._read(containers, known, active, due, now)  # this reads nothing
+
+        for pid, sockets in found.items():
+            if self._ports.get(pid) is not known.get(pid):  # `read_now` may have a newer result
+                self._counts.pop(pid, None)  # so let the next search decide
+                continue
+            before = known.get(pid, Ports())
             own_stalled = frozenset(port for owner, port in stalled if owner == pid)
-            self._ports[pid] = _updated(before, found, own_stalled)
-            if self._ports[pid].accepting != before.accepting:
+            self._ports[pid] = after = _updated(before, sockets, own_stalled)
+            self._read_s[pid] = now
+            if after.accepting != before.accepting or after.has_listened != before.has_listened:
                 self._on_change(containers[pid][0].container)
 
         doubts: dict[Key, PortFinding] = dict.fromkeys(self._failing(), "probe")
@@ -145,29 +177,43 @@ class ContainerPorts:
         previous, self._counts = self._counts, {}
         for pid in pids:
             with self._reading():
-                # One number would miss a server that ends a connection as it begins to listen.
-                self._counts[pid] = proc_sockets.count(pid), proc_sockets.established(pid)
+                self._counts[pid] = _count_sockets(pid)
         return {pid for pid, counts in self._counts.items() if counts != previous.get(pid)}
 
     def _read(
-        self, containers: dict[int, Sequence[Claim]], now: float
-    ) -> tuple[dict[int, list[proc_sockets.Listener]], set[_Port]]:
-        """Return the listeners of some containers, and the stalled ports."""
-        listeners = {}
-        lengths: Counter[_Port] = Counter()
-        searched_s = 0.0
-        for pid, claims in containers.items():
+        self,
+        containers: Mapping[int, Sequence[Claim]],
+        known: Mapping[int, Ports],
+        active: Iterable[int],
+        due: Iterable[int],
+        now: float,
+    ) -> tuple[dict[int, _Sockets], set[_Port]]:
+        """Read the active containers, and the due ones for which there is time. Also return the stalled ports."""
+        found: dict[int, _Sockets] = {}
+
+        def timed_read(pid: int) -> float:
             started_s = time.thread_time()
             with self._reading():
-                listeners[pid] = list(proc_sockets.listeners(f"/proc/{pid}"))
-            for listener in listeners.get(pid, ()):
-                if listener.queued and any(_may_get_calls(claim, listener) for claim in claims):
-                    lengths[pid, listener.port] += listener.queued
-            if pid not in self._backed_up:
-                searched_s += time.thread_time() - started_s
+                found[pid] = _read_sockets(pid, known.get(pid, Ports()))
+            return time.thread_time() - started_s
+
+        spent_s = {pid: timed_read(pid) for pid in active}
+        searched_s = sum(spent_s[pid] for pid in spent_s.keys() - self._backed_up)
         self._search_s = max(self._search_s, now + min(searched_s / SEARCH_SHARE_MAX, SEARCH_INTERVAL_S_MAX))
+
+        remaining_s = POLL_S * FULL_READ_SHARE_MAX
+        for pid in due:
+            remaining_s -= timed_read(pid)
+            if remaining_s <= 0:
+                break
+
+        lengths: Counter[_Port] = Counter()
+        for pid, sockets in found.items():
+            for listener in sockets.listeners:
+                if listener.queued and any(_may_get_calls(claim, listener) for claim in containers[pid]):
+                    lengths[pid, listener.port] += listener.queued
         self._backed_up = {pid for pid, _ in lengths}
-        return listeners, self._queues.observe(lengths, self._waiting, now)
+        return found, self._queues.observe(lengths, self._waiting, now)
 
     def _waiting(self, port: _Port) -> set[bytes]:
         with self._reading():
@@ -184,9 +230,22 @@ class ContainerPorts:
             self._error = error.strerror or str(error)
 
 
-def _updated(before: Ports, listeners: Iterable[proc_sockets.Listener], stalled: frozenset[int]) -> Ports:
-    listening = frozenset(each.port for each in listeners if not each.is_loopback)
-    return Ports(listening, before.ever_listening | listening, stalled)
+def _count_sockets(pid: int) -> tuple[int | None, ...]:
+    """Return several numbers, because one would miss a server that closes another socket as it begins to listen."""
+    by_version = (proc_sockets.count_in_table(f"/proc/{pid}", table) for table in ("tcp", "tcp6"))
+    return proc_sockets.count(pid), proc_sockets.established(pid), *by_version
+
+
+def _read_sockets(pid: int, before: Ports) -> _Sockets:
+    listeners = list(proc_sockets.listeners(f"/proc/{pid}"))
+    has_udp = not before.has_listened and proc_sockets.has_udp_listener(f"/proc/{pid}")
+    return _Sockets(listeners, has_udp)
+
+
+def _updated(before: Ports, sockets: _Sockets, stalled: frozenset[int]) -> Ports:
+    listening = frozenset(each.port for each in sockets.listeners if not each.is_loopback)
+    has_listened = before.has_listened or sockets.has_udp or bool(listening)
+    return Ports(listening, before.ever_listening | listening, stalled, has_listened)
 
 
 def _may_get_calls(claim: Claim, listener: proc_sockets.Listener) -> bool:

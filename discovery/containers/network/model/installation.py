@@ -63,6 +63,11 @@ class Census(NamedTuple):
         holders = dict.fromkeys(map(access.ledger_id, groups), "")
         return holders | {id: target.replica for id, target in self.targets.items()}
 
+    def projects(self) -> dict[str, str]:
+        """Return the project of each target that is in one."""
+        members = {id: compose.service_of(self.containers[id].container.labels) for id in self.targets}
+        return {id: member[0] for id, member in members.items() if member is not None}
+
 
 class Facts(NamedTuple):
     """All that a plan depends on.

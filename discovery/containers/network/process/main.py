@@ -112,6 +112,7 @@ class Overlay:
         self._ledger = self._ledger_file.value
         self._ledger_saver = PromptSaver(self._ledger_file)
         self._stopped_s: Mapping[str, float] = {}
+        self._silent: dict[int, str] = {}  # see `ledger`
         self._spread = sources.Spread(self._recorded_sources())
         self._stand_in = stand_in.StandIn(daemon, self._woken.set)
         self._name_servers = own_addresses(settings.dns_listen, settings.host_address)
@@ -160,7 +161,11 @@ class Overlay:
 
     def _describe(self, id: str) -> Mapping[str, str]:
         found = (describe(watcher.running[id]) for watcher, describe in self._describers if id in watcher.running)
-        return next(found, {})
+        observed = next(found, tracker.Observed({}))
+        # No address is registered without this call, and each new listener causes another.
+        if not observed.has_never_listened and id in self._ledger.positions:
+            self._silent.pop(self._ledger.positions[id], None)
+        return observed.meta
 
     def _recorded_sources(self) -> Sequence[GroupAddress]:
         own = self._membership.saved.value.own
@@ -304,7 +309,7 @@ class Overlay:
         census = installation.census(self._containers(), self.roles(), bridges, self._options, self._cache)
         # This is about the containers in the census, so read it before they can change.
         has_old_addresses = any(engine.has_old_addresses() for engine in self._engines)
-        raised += await self._assign(census.address_holders(), tunnel.own.block)
+        raised += await self._assign(census, tunnel.own.block)
 
         # Saving the ledger can take long, so the other facts are read only now.
         facts = self._facts(census, tunnel, state, has_old_addresses)
@@ -353,16 +358,17 @@ class Overlay:
             stand_in=self._stand_in.address,
         )
 
-    async def _assign(self, running: Mapping[str, str], block: str) -> list[Condition]:
+    async def _assign(self, census: installation.Census, block: str) -> list[Condition]:
         """Update the ledger, and return why some containers are not in it."""
+        running, projects = census.address_holders(), census.projects()
         assign = partial(ledger.assign, self._ledger, self._stopped_s, running, time.monotonic())
-        updated, stopped_s = assign()
+        updated, stopped_s = assign(projects=projects, silent=self._silent)
         try:
             await self._ledger_saver.save(updated)  # a frozen disk must not hold up the rules of the others
         except OSError as error:
-            self._ledger, self._stopped_s = assign(may_grow=False)
+            self._set_ledger(*assign(may_grow=False), projects)
             return [conditions.unsaved("new cluster addresses", error)]
-        self._ledger, self._stopped_s = updated, stopped_s
+        self._set_ledger(updated, stopped_s, projects)
         if left_out := len(running.keys() - updated.positions.keys()):
             what = f"has no cluster address for {left_out} of its containers, because its block {block} is full"
             remedy = (
@@ -371,6 +377,10 @@ class Overlay:
             )
             return [Condition("overlay_full", what, remedy)]
         return []
+
+    def _set_ledger(self, updated: ledger.Ledger, stopped_s: Mapping[str, float], projects: Mapping[str, str]) -> None:
+        self._silent = ledger.still_silent(self._silent, self._ledger, updated, projects)
+        self._ledger, self._stopped_s = updated, stopped_s
 
     async def _apply(self, plan: KernelPlan, state: HostState) -> None:
         applied = self._applied

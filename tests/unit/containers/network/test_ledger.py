@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from discovery.base.limits import OVERLAY_QUARANTINE_S
-from discovery.containers.network.model.ledger import SIZE, Ledger, assign
+from discovery.containers.network.model.ledger import SILENT_SPARED, SIZE, Ledger, assign, still_silent
 
 
 def services(*ids):
@@ -97,3 +97,83 @@ def test_ledger_without_replicas_learns_them_from_the_running_containers():
     deployed, _ = assign(learned, stopped, {"new": "web", "other": "db"}, 1)
 
     assert deployed.positions == {"new": 0, "gone": 1, "other": 2}
+
+
+class Host:
+    """A block whose containers are named ``PROJECT/SERVICE``. A suffix ``#N`` makes a successor."""
+
+    def __init__(self):
+        self.ledger, self.stopped, self.silent = Ledger(), {}, {}
+
+    def run(self, *ids, now_s=0, may_grow=True):
+        projects = {id: id.partition("/")[0] for id in ids if "/" in id}
+        running = {id: id.partition("#")[0] for id in ids}
+        before = self.ledger
+        self.ledger, self.stopped = assign(
+            before, self.stopped, running, now_s, may_grow, projects=projects, silent=self.silent
+        )
+        self.silent = still_silent(self.silent, before, self.ledger, projects)
+        return self.ledger.positions
+
+    def listen(self, id):
+        self.silent.pop(self.ledger.positions[id], None)
+
+
+def test_jobs_of_a_project_take_few_addresses():
+    host = Host()
+    for number in range(300):
+        host.run(f"batch/job{number}")
+
+    assert len(host.ledger.positions) == SILENT_SPARED
+
+
+def test_jobs_of_many_projects_leave_room_for_a_service():
+    host = Host()
+    for number in range(320):
+        host.run(f"batch{number // SILENT_SPARED}/job{number}")
+
+    assert "shop/web" in host.run("shop/web")
+
+
+def test_server_that_has_failed_to_start_keeps_its_address_while_there_is_room():
+    host = Host()
+    host.run("shop/db")
+
+    assert host.run("shop/web") == {"shop/db": 0, "shop/web": 1}
+
+
+def test_silent_address_is_not_reused_unless_that_can_be_saved():
+    host = Host()
+    host.run(*(f"batch/job{number}" for number in range(SIZE)))
+
+    assert "batch/web" not in host.run("batch/web", may_grow=False)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_quarantine_is_skipped_only_within_a_project_and_where_nothing_has_listened(seed):
+    rng = random.Random(seed)
+    host, running = Host(), []
+    now_s = reuses = 0
+    last_use, listened = {}, set()
+    for _ in range(60):
+        now_s += rng.randrange(60)
+        running = [id for id in running if rng.random() < 0.5]
+        running += [f"{rng.choice(['a/', 'b/', ''])}s{rng.randrange(200)}#{rng.randrange(2)}" for _ in range(20)]
+
+        positions = host.run(*running, now_s=now_s)
+
+        assert len(set(positions.values())) == len(positions)
+        for id in sorted(positions.keys() & running):
+            position, replica = positions[id], id.partition("#")[0]
+            last_replica, used_s = last_use.get(position, (replica, now_s))
+            if now_s - used_s >= OVERLAY_QUARANTINE_S:
+                listened.discard(position)
+            elif last_replica != replica:
+                reuses += 1
+                assert position not in listened
+                assert last_replica.partition("/")[0] == replica.partition("/")[0]
+            last_use[position] = replica, now_s
+            if rng.random() < 0.2:
+                host.listen(id)
+                listened.add(position)
+    assert reuses

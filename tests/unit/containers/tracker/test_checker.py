@@ -56,3 +56,15 @@ async def test_failed_probe_is_a_doubt_until_one_passes_or_the_status_has_change
     checker.set_claims("c", [], Mock())
 
     assert "".join(seen) == expected
+
+
+def test_change_of_health_is_announced_before_the_new_status():
+    seen = []
+    sink = Mock(set_claims=lambda container, claims, cause: seen.extend(claim.status for claim in claims))
+    checker = ClaimChecker(sink, "h1", Mock(), Mock())
+    checker.on_health_change = seen.append
+
+    for status in ("not_ready", "not_ready", "ready"):
+        checker.set_claims("c", [Claim(("default", "web", "c"), "c", "web", "", {}, status)], Mock())
+
+    assert seen == ["not_ready", "not_ready", "c", "ready"]

@@ -1,9 +1,11 @@
 """The tracker's search for dead and hung containers. The test's own process stands in for a container."""
 
+import contextlib
 import errno
 import ipaddress
 import os
 import socket
+from types import SimpleNamespace
 
 import pytest
 
@@ -11,6 +13,7 @@ from discovery.base.system import proc_sockets
 from discovery.containers.model.desired import Claim
 from discovery.containers.tracker import ports as module
 from discovery.containers.tracker.ports import ContainerPorts
+from harness.waiting import eventually
 
 WEB = ("default", "web", "c")
 
@@ -68,11 +71,13 @@ def test_listener_on_loopback_is_recognized(bound, is_loopback):
         ]
 
 
-async def test_queues_are_read_only_after_a_change_of_the_sockets(monkeypatch):
+async def test_queues_are_read_early_only_after_a_change_of_the_sockets(monkeypatch):
     reads = []
     count = 3
     monkeypatch.setattr(proc_sockets, "count", lambda pid: count)
     monkeypatch.setattr(proc_sockets, "established", lambda pid: 0)
+    monkeypatch.setattr(proc_sockets, "count_in_table", lambda directory, table: 1)
+    monkeypatch.setattr(module, "FULL_READ_S", 60)
     monkeypatch.setattr(proc_sockets, "listeners", lambda pid: reads.append(pid) or [])
     watch = watch_of((80,))
     await after_rounds(watch)
@@ -99,6 +104,8 @@ def listeners(monkeypatch):
     monkeypatch.setattr(proc_sockets, "listeners", lambda _: list(found))
     monkeypatch.setattr(proc_sockets, "count", lambda _: len(found))
     monkeypatch.setattr(proc_sockets, "established", lambda _: 0)
+    monkeypatch.setattr(proc_sockets, "count_in_table", lambda directory, table: 1)
+    monkeypatch.setattr(proc_sockets, "has_udp_listener", lambda _: False)
     monkeypatch.setattr(proc_sockets, "waiting", lambda pid, port: {b"one"})
     return found
 
@@ -153,6 +160,103 @@ async def test_server_is_noticed_that_ends_a_connection_as_it_listens(listeners,
     assert watch.accepting(os.getpid()) == {80}
 
 
+async def test_server_is_noticed_although_no_count_changes(listeners, monkeypatch):
+    monkeypatch.setattr(proc_sockets, "count", lambda _: 1)
+    changed = []
+    watch = watch_of(None, on_change=changed.append)
+    await watch.find(0)
+
+    listeners.append(listener("0.0.0.0", queued=0))
+    await watch.find(3)
+
+    assert watch.accepting(os.getpid()) == {80}
+    assert changed == ["c"]
+
+
+async def test_server_is_noticed_in_the_next_round_if_another_kind_of_socket_closes(listeners, monkeypatch):
+    monkeypatch.setattr(proc_sockets, "count", lambda _: 1)
+    monkeypatch.setattr(proc_sockets, "count_in_table", lambda directory, table: len(listeners))
+    watch = watch_of(None)
+    await watch.find(0)
+
+    listeners.append(listener("0.0.0.0", queued=0))
+    await watch.find(0.5)
+
+    assert watch.accepting(os.getpid()) == {80}
+
+
+async def test_full_reads_of_many_containers_keep_their_share_of_a_core_and_skip_none(listeners, monkeypatch):
+    reads = []
+    monkeypatch.setattr(proc_sockets, "listeners", lambda directory: reads.append(directory) or [])
+    monkeypatch.setattr(module, "time", SimpleNamespace(thread_time=lambda: len(reads) * 0.001))
+    claims = [Claim(WEB, "c", "web", "", {}, "ready")]
+    watch = ContainerPorts(lambda: [(pid, claims) for pid in range(300)], lambda: ())
+    await watch.find(0)
+    reads.clear()
+
+    for round in range(24):
+        await watch.find(3 + round * module.POLL_S)
+
+    assert len(set(reads)) == 300
+    assert len(reads) * 0.001 / 12 < 0.035
+
+
+async def test_read_between_two_rounds_is_not_undone_by_an_older_one(listeners, monkeypatch):
+    watch = watch_of(None)
+
+    async def read_and_then_listen(read, *arguments):
+        result = read(*arguments)
+        listeners.append(listener("0.0.0.0", queued=0))
+        watch.read_now(os.getpid())
+        return result
+
+    monkeypatch.setattr(module, "asyncio", SimpleNamespace(to_thread=read_and_then_listen))
+    await watch.find(0)
+
+    assert watch.accepting(os.getpid()) == {80}
+
+
+@pytest.mark.parametrize("protocol", ["tcp", "udp"])
+async def test_listener_is_reported_and_remembered(listeners, monkeypatch, protocol):
+    changed = []
+    watch = watch_of(None, on_change=changed.append)
+    await watch.find(0)
+    assert watch.has_never_listened(os.getpid())
+
+    if protocol == "tcp":
+        listeners.append(listener("0.0.0.0", queued=0))
+    monkeypatch.setattr(proc_sockets, "has_udp_listener", lambda _: protocol == "udp")
+    await watch.find(3)
+    assert changed == ["c"]
+
+    listeners.clear()
+    monkeypatch.setattr(proc_sockets, "has_udp_listener", lambda _: False)
+    await watch.find(6)
+    assert not watch.has_never_listened(os.getpid())
+
+
+def test_table_longer_than_one_read_is_complete():
+    with contextlib.ExitStack() as stack:
+        servers = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(100)]
+
+        # The listeners of other tests come and go, and may shift a row past the reader.
+        eventually(
+            lambda: {each.getsockname()[1] for each in servers} <= {each.port for each in proc_sockets.listeners()}
+        )
+
+
+@pytest.mark.parametrize(
+    ("local", "state", "is_listener"),
+    [("00000000:1FBD", "07", True), ("0B00007F:A1B2", "07", False), ("020011AC:A1B2", "01", False)],
+    ids=["server", "resolver of Docker", "client"],
+)
+def test_udp_listener_is_an_unconnected_socket_beyond_loopback(tmp_path, local, state, is_listener):
+    (tmp_path / "net").mkdir()
+    (tmp_path / "net/udp").write_text(f"sl local_address\n 1: {local} 00000000:0000 {state} 0:0 0:0 0 0 0 7\n")
+
+    assert proc_sockets.has_udp_listener(str(tmp_path)) == is_listener
+
+
 async def test_failed_probe_is_a_doubt():
     assert await watch_of((), failing=[WEB]).find(0) == {WEB: "probe"}
 
@@ -163,6 +267,7 @@ async def test_unreadable_sockets_are_a_condition_unless_the_container_has_exite
         raise OSError(code, os.strerror(code))
 
     monkeypatch.setattr(proc_sockets, "count", count)
+    monkeypatch.setattr(proc_sockets, "listeners", count)
     watch = watch_of((80,))
 
     assert await watch.find(0) == {}
