@@ -373,11 +373,12 @@ def _without_health(container: Container | None) -> Container | None:
 
 
 def _possibly_changed(known: Mapping[str, Container], listed: list[Summary], *, has_missed_events: bool) -> set[str]:
-    """Return the containers that are new or gone, or that have started or stopped."""
+    """Return all containers but those that were stopped and still are. A listing shows no restart or new network."""
     ids = known.keys() | {entry.id for entry in listed}
     if has_missed_events:
         return ids
-    return ids - {entry.id for entry in listed if entry.id in known and known[entry.id].alive == entry.active}
+    was_stopped = {id for id, container in known.items() if not container.alive}
+    return ids - {entry.id for entry in listed if entry.id in was_stopped and not entry.active}
 
 
 def _delay_s(failures: int) -> float:

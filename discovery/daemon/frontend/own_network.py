@@ -19,6 +19,7 @@ from discovery.base.traffic.hosts import OVERLAY_INTERFACE, HostNetwork, SubnetR
 
 PAUSE_S: Final = 0.05  # between two readings, because the start of a container causes several notifications
 POLL_S: Final = 5.0
+FULL_READ_S: Final = 60.0  # without a notification
 _ROUTE_TABLE: Final = "/proc/net/route"
 _ROUTE_LINES_MAX: Final = 4096  # a router can have a million
 
@@ -93,7 +94,7 @@ class NetworkWatch:
                 must_poll = bool(self._error) or self._last.has_overlay  # routes change too often to subscribe
                 # The content of the notifications does not matter, so neither does the error for lost ones.
                 with contextlib.suppress(OSError):
-                    async with asyncio.timeout(POLL_S if must_poll else None):
+                    async with asyncio.timeout(POLL_S if must_poll else FULL_READ_S):
                         await asyncio.get_running_loop().sock_recv(notifications, 1)
                     while True:
                         notifications.recv(1)

@@ -3,6 +3,7 @@
 import contextlib
 import json
 import logging
+import math
 import os
 import re
 import shutil
@@ -35,6 +36,7 @@ logger: Final = logging.getLogger(__name__)
 
 PACKAGES: Final = {"ip": "iproute2", "bridge": "iproute2", "nft": "nftables"}
 TIMEOUT_S: Final = 15.0
+LINK_REFRESH_S: Final = 60.0
 TABLE_SHARE_MAX: Final = 0.9
 _FAILED_LINE: Final = re.compile(r"(?:/dev/stdin|-):(\d+)")
 """How ``nft`` and ``ip`` refer to a line of their input."""
@@ -186,6 +188,7 @@ class Kernel:
         self._contents: object = None  # of the tables after the last change
         self._generation: int | None = None  # that of nftables, unless another program has changed it since the check
         self._link: object = None  # the result of _describe_link after the last change
+        self._link_set_s = math.inf
 
     def apply(self, plan: KernelPlan, state: HostState) -> None:
         """Make the kernel agree with a plan. If that raises OSError, the previous rules or the new ones are in force.
@@ -229,6 +232,7 @@ class Kernel:
             installed = {each["mac"] for each in entries if "dst" in each}
             _batch("bridge", links.forwarding_commands(plan.tunnel, installed))
             self._link = _describe_link(plan.tunnel, observe())
+            self._link_set_s = time.monotonic()
         _batch("ip", links.rule_commands(plan.tunnel, state))
         self._plan = plan
 
@@ -344,6 +348,9 @@ class Kernel:
         if has_drops:
             self.dropped_calls += new_drops
             self._dropped_in_table += new_drops
+        if time.monotonic() - self._link_set_s >= LINK_REFRESH_S:
+            self._link = None  # neither events nor the routes show that a peer's neighbor or forwarding entry is gone
+            return True
         return False
 
 

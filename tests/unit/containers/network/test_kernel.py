@@ -226,3 +226,14 @@ def test_failure_of_a_program_has_its_reason(tmp_path, monkeypatch, script, mess
 
     with pytest.raises(control.CommandFailed, match=message):
         control._batch("ip", ["first", "second"])
+
+
+def test_forwarding_entries_are_set_again_although_no_event_reports_their_loss(programs, monkeypatch):
+    plan = KernelPlan(replace(TUNNEL, peers=(OverlayHost("n2", "10.0.0.2", "10.210.2.0/24"),)))
+    programs.apply(plan)
+    assert not programs.kernel.poll()
+
+    monkeypatch.setattr(control, "LINK_REFRESH_S", 0)
+
+    assert programs.kernel.poll()
+    assert SET_FORWARDING in programs.apply(plan)

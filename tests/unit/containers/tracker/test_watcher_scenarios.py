@@ -737,7 +737,7 @@ def test_health_result_lists_no_networks(full):
     assert full.engine.requests == [ID]
 
 
-def test_stopped_and_unlabeled_containers_delay_no_registration_and_are_inspected_once(full):
+def test_stopped_and_unlabeled_containers_delay_no_registration_and_stopped_ones_are_inspected_once(full):
     full.change("stopped", status="exited", networks=(SHOP,))
     full.change("plain", labels={})
     full.engine.delays_s = {"stopped": 2}
@@ -750,7 +750,7 @@ def test_stopped_and_unlabeled_containers_delay_no_registration_and_are_inspecte
     assert "redis" in project_names(full)
     assert list(full.watcher.running) == [ID]
     assert full.engine.requests.count("stopped") == 1
-    assert full.engine.requests.count("plain") == 1
+    assert full.engine.requests.count("plain") == len(full.resyncs)
 
 
 def test_container_gets_no_rules_from_a_listing_that_began_before_its_start(full):
@@ -779,3 +779,14 @@ def test_names_come_from_addresses_while_networks_cannot_be_listed(full):
     full.engine.failing = set()
     full.wait(RESYNC_S)
     assert list(full.local.conditions()) == []
+
+
+def test_resync_finds_a_missed_change_of_a_running_container_without_a_service(full):
+    full.change(OTHER, labels={})
+    full.start()
+    full.wait(1)
+
+    full.change(OTHER, networks=(SHOP,))
+    full.wait(RESYNC_S)
+
+    assert full.inventory.containers[OTHER].networks == (SHOP,)

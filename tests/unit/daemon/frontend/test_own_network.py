@@ -1,5 +1,6 @@
 """The routes and name servers that a host reports."""
 
+import asyncio
 import socket
 from ipaddress import IPv4Address, IPv4Network
 
@@ -10,7 +11,9 @@ from discovery.base.config.schema import Config
 from discovery.base.system import netlink
 from discovery.base.system.netlink import Address, Link
 from discovery.base.traffic.hosts import SubnetRoute
+from discovery.daemon.frontend import own_network
 from discovery.daemon.frontend.own_network import NetworkWatch, parse_routes
+from harness.waiting import until
 
 POOL = "10.77.16.0/20"
 NO_GATEWAY = "0.0.0.0"
@@ -67,3 +70,17 @@ def test_wildcard_listener_is_not_reported_from_behind_nat(monkeypatch, agent_ad
     network = NetworkWatch(Config(), [listen]).read(agent_address)
 
     assert network.name_servers == expected
+
+
+async def test_network_is_read_again_without_a_notification(monkeypatch):
+    silent, other_end = socket.socketpair()
+    silent.setblocking(False)
+    monkeypatch.setattr(netlink, "subscribe", lambda: silent)
+    monkeypatch.setattr(own_network, "FULL_READ_S", 0)
+    reads = []
+
+    with other_end:
+        task = asyncio.create_task(NetworkWatch(Config(), []).run(lambda: reads.append(True)))
+        await until(lambda: len(reads) > 1)
+        task.cancel()
+        await asyncio.wait([task])
