@@ -36,8 +36,8 @@ LONG_maintenance := $(call files,drills,addresses audit_hosts client_files distr
 LONG_containers := $(call files,drills,compose_hosts container* debian_container* debian_hooks debian_names debian_stop_tracking) \
 	$(call files,integration,cni engines)
 LONG_network := $(call files,drills,compose_example debian_calls debian_clustered debian_dead_servers debian_docker_29 debian_environments) \
-	$(call files,drills,debian_firewalls debian_network_faults debian_overlay* debian_own_names debian_project* debian_service_*) \
-	$(call files,drills,debian_shared_proxy)
+	$(call files,drills,debian_firewalls debian_late_listeners debian_network_faults debian_overlay* debian_own_names) \
+	$(call files,drills,debian_project* debian_service_* debian_shared_proxy)
 LONG_packages := $(filter-out $(LONG_containers) $(LONG_network),$(call files,drills,debian_*)) \
 	$(call files,drills,arm64 first_use fresh_host image packages* rolling_upgrade) $(call files,integration,package systemd upgrade*)
 LONG_oldest := $(call files,drills,old_kernel oldest_dependencies)
