@@ -1,8 +1,9 @@
 """The effect that a drain or a maintenance would have on each service. The commands and the web UI show it."""
 
 from collections import Counter
-from collections.abc import Iterator
-from typing import Final
+from collections.abc import Callable, Iterator, Mapping
+from functools import cache, partial
+from typing import Final, NamedTuple
 
 from aiohttp import web
 
@@ -14,9 +15,15 @@ from discovery.api.schema import codec
 from discovery.api.schema.responses.holds import HoldEffect, ServiceEffect
 from discovery.base.model import OWN_SERVICE, Instance, InstanceRecord
 from discovery.base.naming import sites
-from discovery.base.traffic import holds, selection
+from discovery.base.traffic import holds, marks, projects, selection
 
 QUERY: Final = frozenset({"namespace", "service", "id", "host", "address", "host_maintenance"})
+
+
+class _Member(NamedTuple):
+    namespace: str
+    service: str
+    group: projects.CallerGroup
 
 
 async def preview(call: Call) -> web.StreamResponse:
@@ -35,7 +42,13 @@ async def preview(call: Call) -> web.StreamResponse:
             selected.setdefault((spec.namespace, spec.service), []).append(spec)
 
     suspects = await _count_ready_suspects(call)
-    services = [await _effect(call, specs, suspects[name]) async for name, specs in in_slices(selected.items())]
+    members_on = cache(partial(_project_members, call))  # the services of a host share that list
+    services = []
+    async for name, specs in in_slices(selected.items()):
+        effect = await _effect(call, specs, suspects[name])
+        if effect.has_traffic:
+            effect.neighbors = _neighbors(specs, members_on)
+        services.append(effect)
     services.sort(key=lambda effect: not effect.is_emptied)
     return call.read_response(HoldEffect(services), revision, revision)
 
@@ -80,6 +93,7 @@ async def _effect(call: Call, selected: list[Instance], suspects: int) -> Servic
     # The service may have changed during a pause, so no difference may fall below 0.
     ready = max(with_suspects - suspects, 0)
     ready_after = max(ready - (len(leaving) - leaving_suspects), 0)
+    ready_profiles = await _ready_profiles(call, namespace, service)
     return ServiceEffect(
         namespace,
         service,
@@ -89,19 +103,55 @@ async def _effect(call: Call, selected: list[Instance], suspects: int) -> Servic
         suspect_after=max(suspects - leaving_suspects, 0),
         is_emptied=ready_after == 0,
         emptied_tags=await _emptied_tags(call, namespace, service, leaving) if ready_after else [],
-        last_resorts=await _last_resorts(call, namespace, service, leaving),
+        last_resorts=_last_resorts(ready_profiles, leaving),
+        has_traffic=_has_traffic(ready_profiles, selected),
     )
 
 
-async def _last_resorts(call: Call, namespace: str, service: str, leaving: list[Instance]) -> list[str]:
-    """Return the instances without a share or a weight that get traffic once others have left."""
+async def _ready_profiles(call: Call, namespace: str, service: str) -> dict[str, selection.Profile]:
+    """Return the profiles of the ready instances by ID, or none if all of them get traffic."""
     store = call.store
     if not store.may_have_idle(namespace, service):
-        return []
+        return {}
     policy = store.policy(namespace, service)
     records = in_slices(map(store.instances(namespace, service).get, store.instance_ids(namespace, service)))
     specs = [record.spec async for record in records if record.spec.status == "ready"]
-    ready = {spec.id: selection.profile(spec, policy) async for spec in in_slices(specs)}
+    return {spec.id: selection.profile(spec, policy) async for spec in in_slices(specs)}
+
+
+def _has_traffic(ready: Mapping[str, selection.Profile], selected: list[Instance]) -> bool:
+    """Return whether a selected instance may get calls. One that is not ready may, as a last resort."""
+    idle = selection.idle(set(ready.values()))
+    idle_ids = {id for id, profile in ready.items() if profile in idle}
+    return any(spec.status in ("ready", "not_ready") and spec.id not in idle_ids for spec in selected)
+
+
+def _project_members(call: Call, host: str) -> set[_Member]:
+    """Return the readable services of a host's private projects."""
+    members = set()
+    for record in call.store.host_instances(host):
+        spec = record.spec
+        private = projects.from_meta(dict(spec.meta))
+        if private is not None and call.can_read(spec.namespace, spec.service):
+            members.add(_Member(spec.namespace, spec.service, private.group))
+    return members
+
+
+def _neighbors(selected: list[Instance], members_on: Callable[[str], set[_Member]]) -> list[str]:
+    """Return the services that reach a selected container through its engine, where no call is counted."""
+    found = set()
+    for spec in selected:
+        private = projects.from_meta(dict(spec.meta))
+        if private is None:
+            continue
+        for member in members_on(marks.host_of(spec)):
+            if member.namespace == spec.namespace and private.has_member(member.group):
+                found.add(member.service)
+    return sorted(found - {selected[0].service})
+
+
+def _last_resorts(ready: Mapping[str, selection.Profile], leaving: list[Instance]) -> list[str]:
+    """Return the instances without a share or a weight that get traffic once others have left."""
     leaving_ids = {spec.id for spec in leaving}
     staying = {id: profile for id, profile in ready.items() if id not in leaving_ids}
     before = selection.idle(set(ready.values()))

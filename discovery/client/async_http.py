@@ -241,16 +241,20 @@ class AsyncClient:
             self.token = client_tls.read_token(self._token_file, self.token)
         return self.token
 
+    def _name(self, url: str) -> str:
+        """Return what messages call a server. Nothing listens at the URL that a socket stands in for."""
+        return "this host's daemon" if self._socket_path else url
+
     def _give_up(self, failures: Failures, outcome: str) -> NoReturn:
         self.reachable = False
         reasons = []
         kind = Unreachable
         for url, result in failures:
             if isinstance(result, str):
-                reasons.append(f"{url}: {result}")
+                reasons.append(f"{self._name(url)}: {result}")
                 continue
             problem = _decode(result)
-            reasons.append(f"{url}: {problem.error_text()}")
+            reasons.append(f"{self._name(url)}: {problem.error_text()}")
             if _is_queued(problem):
                 kind = Queued
         raise kind("; ".join(reasons), outcome, are_foreign(failures))
@@ -290,7 +294,7 @@ class AsyncClient:
             attempts.check_origin(response.status, headers)
             self._servers.admit(url, response.status, headers)
             if isinstance(request, Request) or response.status != HTTPStatus.OK:
-                result = protocol.Response(response.status, headers, await response.read(), url)
+                result = protocol.Response(response.status, headers, await response.read(), self._name(url))
                 attempts.answered(result)
                 return result
 

@@ -109,8 +109,8 @@ def test_plain_up_and_run_on_the_wrong_host_put_no_row_into_a_second_database(ho
         shop.compose(n1, "start db")
         assert query(shop, n2, "select count(*) from pg_tables where tablename = 'rows'") == "0"
 
-        remove, *_ = finding(n1, "problem", "inactive copy of db.shop")
-        shop.compose(n2, remove.removeprefix("docker compose "))
+        finding(n1, "problem", "inactive copy of db.shop")
+        shop.compose(n2, "rm --stop --force db")  # as in the guide
         wait_for_writers(shop, n1, hosts)
         wait_until_healthy(n1)
 
@@ -142,7 +142,7 @@ def test_old_primary_gets_no_write_after_a_promotion_and_its_boot(hosts):
         bank.container(n1, "web")
         throughout(lambda: query(bank, n1, since_boot) == "0", 10, "no write to the old primary")
         n1.network.heal()
-        finding(n2, "problem", "inactive copy of db.bank")
+        finding(n2, "problem", "copy of db.bank")
         assert query(bank, n1, since_boot) == "0"
 
         bank.compose(n1, "rm --stop --force db")

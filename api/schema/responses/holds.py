@@ -41,6 +41,8 @@ class ServiceEffect(msgspec.Struct):
         is_emptied: no ready instance would remain.
         emptied_tags: the tags with a share in the split that would lose their last ready instance, unless all would.
         last_resorts: the IDs of the instances that would get traffic despite a share or a weight of 0.
+        has_traffic: a selected instance may get calls now, unlike a standby or one that has a hold already.
+        neighbors: the other services of its project that can call such an instance by its bare name.
     """
 
     namespace: str
@@ -52,6 +54,8 @@ class ServiceEffect(msgspec.Struct):
     is_emptied: bool
     emptied_tags: list[str]
     last_resorts: list[str] = []
+    has_traffic: bool = True
+    neighbors: list[str] = []
 
 
 class HoldEffect(msgspec.Struct):

@@ -29,6 +29,11 @@ HOST_PROBES_SHARE: Final = 1 / 32
 REPORT_S: Final = 30.0
 """How long a shortage remains a condition after it was last seen."""
 REMEDY: Final = "raise LimitNOFILE (ulimit -n) to 65536 and restart, or free the host's memory, processes or ports"
+PROCESSES_REMEDY: Final = (
+    "it has reached a limit of processes: end some, or raise TasksMax of its unit (pids.max), "
+    "LimitNPROC (ulimit -u) or kernel.pid_max"
+)
+_NO_THREAD: Final = "Cannot start a thread"
 _SHORTAGES: Final = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM, errno.EAGAIN, errno.EADDRINUSE)
 _reported_s: Final[dict[str, float]] = {}
 
@@ -59,7 +64,7 @@ def raise_if_shortage(error: BaseException, host: str = "") -> None:
     if isinstance(error, MemoryError) or number == socket.EAI_MEMORY:
         raise Shortage(os.strerror(errno.ENOMEM)) from None
     if isinstance(error, RuntimeError) and "start new thread" in str(error):
-        raise Shortage("Cannot start a thread") from None
+        raise Shortage(_NO_THREAD) from None
     if number == errno.EADDRNOTAVAIL and host and _has_source_address(host):
         raise Shortage("No local port is free") from None
     if isinstance(error, socket.gaierror):  # without files, the C library reports an unknown name
@@ -89,6 +94,15 @@ def report(what: str) -> None:
     _reported_s[what] = time.monotonic()
 
 
+def remedy_for(error: str, otherwise: str) -> str:
+    """Return the remedy for a lack of local resources if the text of an error names one."""
+    if _NO_THREAD in error or os.strerror(errno.EAGAIN) in error:
+        return PROCESSES_REMEDY
+    if any(os.strerror(number) in error for number in (errno.EMFILE, errno.ENFILE, errno.ENOMEM)):
+        return REMEDY
+    return otherwise
+
+
 def report_low_limit() -> None:
     """Report a limit of open files that is too low for ordinary use."""
     if _file_limit() < limits.OPEN_FILES_MIN:
@@ -100,7 +114,7 @@ def conditions() -> Iterator[Condition]:
     report_low_limit()
     for what, at_s in list(_reported_s.items()):
         if time.monotonic() - at_s < REPORT_S:
-            yield Condition("files", what, REMEDY)
+            yield Condition("files", what, remedy_for(what, REMEDY))
         else:
             del _reported_s[what]
 

@@ -30,8 +30,10 @@ from discovery.api.schema.responses.tokens import Tokens, TokenView
 from discovery.base import limits
 from discovery.base.access import host_tokens
 from discovery.base.errors import ConfigError
+from discovery.base.naming.environments import namespace_in
 from discovery.base.retry import server_list
 from discovery.base.system import dns_probe, threads
+from discovery.base.text import brief
 from discovery.base.traffic.reach import CONTAINER_ID
 from discovery.cli.admin.cluster import edge_table, fetch_agents, is_edge_without_leader
 from discovery.cli.common import cluster_status, decoding, options, output
@@ -517,8 +519,19 @@ def _format_failed_hosts(facts: ClusterFacts) -> list[str]:
     if not (hosts := facts.failed_hosts):
         return []
     more = f" and {len(hosts) - ROWS_MAX:,} more" if len(hosts) > ROWS_MAX else ""
-    names = output.row([f"failed hosts: {', '.join(hosts[:ROWS_MAX])}{more}"])
-    return [names + "\n" + output.row([f"-> run `discovery instances --host {hosts[0]}` to see what ran there"])]
+    lines = [f"failed hosts: {', '.join(hosts[:ROWS_MAX])}{more}"]
+    # The instances of its containers expire within seconds, but the agent's record keeps their services.
+    networks = {agent.name: agent.network for agent in facts.agents if agent.network}
+    for host in filter(networks.__contains__, hosts[:ROWS_MAX]):
+        network = networks[host]
+        named = (each for each in network.container_services if each.name)
+        if services := sorted({f"{namespace_in(network.environment, each.namespace)}/{each.name}" for each in named}):
+            lines.append(f"{host} had containers of {brief(services, ROWS_MAX)}")
+    lines.append(
+        "-> `discovery events --since 1h` lists the instances that have expired, "
+        f"and `discovery instances --host {hosts[0]}` any that remain"
+    )
+    return ["\n".join(output.row([line]) for line in lines)]
 
 
 def _backup_ages(facts: ClusterFacts) -> dict[str, int]:

@@ -6,6 +6,7 @@ from discovery.base.model import REPLICATED
 lazy from discovery.api.schema.responses.projects import ServiceHosts
 
 STILL_RUNS: Final = "An inactive copy keeps running its own work, and its host and its published ports still reach it."
+_RETIRE: Final = "back up its data before you retire it (docs/guides/compose.md#retire-a-copy)"
 
 
 def mode(service: ServiceHosts) -> str | None:
@@ -26,16 +27,27 @@ def describe(service: ServiceHosts) -> str:
 
 
 def ways_out(namespace: str, service: str, host: str, *, has_active_copy: bool) -> str:
-    """Return what an operator can do with an inactive copy. The last one that runs is rarely a mistake."""
+    """Return what an operator can do with an inactive copy.
+
+    That is never a removal: a real primary whose standby or empty twin has started first looks just like a mistake.
+    """
     name = f"{service}.{namespace}"
     promote = f"`discovery service promote {name} --host {host}`"
     if not has_active_copy:
         return f"start it on the active host or, if the copy on {host} has the data and takes writes, run {promote}"
     return (
-        "if it is a former primary or was started by mistake, "
-        f"run `docker compose rm --stop --force {service}` in its directory on {host}; "
-        f"if it has the current data and should get the calls, run {promote}; "
+        f"first check which copy has the current data. If it is the one on {host}, run {promote}; "
+        "if that one is a standby, give it the label discovery.priority=1; "
         f"if the service keeps no data and every copy should get calls, run `discovery service set {name} --replicated`"
+        f"; otherwise, {_RETIRE}"
+    )
+
+
+def unregistered_remedy(host: str) -> str:
+    """Return what to do about a copy without an instance. Only an instance shows that a copy is a standby."""
+    return (
+        f"if it is a standby, start it; if it runs, the other findings about {host} say why it is not registered; "
+        f"otherwise, {_RETIRE}"
     )
 
 

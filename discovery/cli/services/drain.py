@@ -1,7 +1,7 @@
 """``drain``, ``undrain``, ``maintenance`` and ``weight``: start and end an operator's holds."""
 
 import functools
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from http import HTTPStatus
 from typing import Any, Final, NamedTuple
 
@@ -13,6 +13,7 @@ from discovery.api.schema.responses.instances import Instances, InstanceView
 from discovery.api.schema.responses.services import ServiceView
 from discovery.base.model import OWN_SERVICE, HoldKind
 from discovery.base.naming import sites
+from discovery.base.text import brief
 from discovery.base.traffic import reach
 from discovery.base.traffic.holds import STATUS_OF
 from discovery.base.validation import number_rules
@@ -210,6 +211,7 @@ def _change(
     is_host_maintenance = kind == "maintenance" and is_whole_host
     absent = _absent(held, kind) if resume and not is_host_maintenance else []
     selected = _select(client, selection, absent)
+    effect: list[ServiceEffect] = []
     if kind != "weight" and not resume:
         effect_path = _effect_path(selection, is_host_maintenance)
         if dry_run:
@@ -218,14 +220,15 @@ def _change(
             if is_host_maintenance and not effect:
                 _require_agent(client, selection.host or "")
             _show_effect(effect, decoding.documents(response, "services"), as_json, may_be_empty=is_host_maintenance)
-            callers.note_affected(client, map(_service_of, effect))
+            _note_callers(client, map(_service_of, effect), effect, as_json)
             return
         if body := decoding.read_optional(client, effect_path, HoldEffect):  # its failure must not prevent the hold
-            _warn_of_effect(body.services)
+            effect = body.services
+            _warn_of_effect(effect)
         else:
             output.hint("the server did not tell which services are left without a ready instance")
     if is_host_maintenance:
-        _change_host(client, held, selected, resume, visible, as_json, selection)
+        _change_host(client, held, selected, resume, visible, as_json, selection, effect)
         return
 
     results = []
@@ -256,7 +259,7 @@ def _change(
     if new_weight is not None:
         weight_effect.report(client, [view for view, _ in results], new_weight)
     if kind != "weight" and not resume:
-        callers.note_affected(client, (_service_of(view) for view, _ in results))
+        _note_callers(client, (_service_of(view) for view, _ in results), effect, as_json)
 
 
 def _effect_path(selection: DrainTargets, is_host_maintenance: bool) -> str:
@@ -285,6 +288,16 @@ def _warn_of_effect(effect: Sequence[ServiceEffect]) -> None:
         if each.suspect_after:
             message += f", apart from {each.suspect_after:,} suspect"
         output.warn(message)
+
+
+def _note_callers(client: http.Client, held: Iterable[Service], effect: Sequence[ServiceEffect], as_json: bool) -> None:
+    """Name the callers that a hold affects. ``effect`` is the preview from before the hold, if there was one."""
+    without_traffic = {_service_of(each) for each in effect if not each.has_traffic}
+    callers.note_affected(client, set(held) - without_traffic)
+    neighbors = sorted({f"{each.namespace}/{name}" for each in effect for name in each.neighbors})
+    if neighbors and not as_json:
+        names = brief(neighbors, callers.LISTED_MAX)
+        output.note(f"note: calls to bare names on the same host are not counted, so this may also affect {names}")
 
 
 def _require_agent(client: http.Client, host: str) -> None:
@@ -349,6 +362,7 @@ def _change_host(
     visible: str | None,
     as_json: bool,
     selection: DrainTargets,
+    effect: Sequence[ServiceEffect],
 ) -> None:
     """Start or end the maintenance of a host, and print what that did to its instances."""
     host = (selection.host or "").strip().lower()
@@ -368,7 +382,7 @@ def _change_host(
         click.echo(_describe(old, after, "host_maintenance", is_ending=bool(resume)))
     if not resume:
         output.hint(f"later instances on {host} start in maintenance")
-        callers.note_affected(client, (_service_of(view) for view, _ in instances))
+        _note_callers(client, (_service_of(view) for view, _ in instances), effect, as_json)
     elif is_in_maintenance:
         output.hint(f"the maintenance of host {host} has ended")
     else:

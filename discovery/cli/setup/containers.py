@@ -22,7 +22,7 @@ from discovery.cli.setup.join_tokens import CONTAINERS_HINT
 from discovery.cli.setup.layout import Layout
 from discovery.cli.setup.local import LocalDaemon, set_options
 from discovery.containers.model import resolvers
-from discovery.daemon.frontend.container_link import SILENT_OVERLAY, STARTING
+from discovery.daemon.frontend.container_link import ABSENT_OVERLAY, SILENT_OVERLAY, STARTING
 
 PODMAN_ALIVE_FILE: Final = Path("/run/libpod/alive")  # the first command after a boot creates it
 RETRY_WAIT_S: Final = 10.0
@@ -150,7 +150,7 @@ def _can_serve_dns(address: str) -> bool:
 def has_tracker_started(daemon: LocalDaemon) -> bool:
     """Return whether the daemon's tracker has listed the containers, or has failed to."""
     raised = daemon.conditions()
-    return raised is not None and STARTING not in raised and SILENT_OVERLAY not in raised
+    return raised is not None and not any(each in raised for each in (STARTING, ABSENT_OVERLAY, SILENT_OVERLAY))
 
 
 def wait_for_tracker(daemon: LocalDaemon) -> None:

@@ -35,6 +35,12 @@ RETRY_S: Final = 5.0
 REQUEST_TIMEOUT_S: Final = 2.5
 SHORT_LIVES_MAX: Final = 4  # in a row; an upgrade of the package restarts the process several times
 STARTING: Final = Condition("tracker", "is starting its container tracker", "wait a few seconds", "advice")
+ABSENT_OVERLAY: Final = Condition(
+    "tracker",
+    "has no running container process",
+    f"unless it is restarting, see {overlay_files.LOG_HINT} for the cause, and run `discovery overlay add` on it",
+    "advice",
+)
 EXITING: Final = Condition(
     "tracker",
     "has a container process that keeps exiting, so its containers may leave DNS",
@@ -105,7 +111,7 @@ class ContainerLink:
             return
         yield from self._socket_errors or self._saved_projects.conditions or self._saved_names.conditions
         if self.silent_s < SILENT_S_MAX:
-            yield from self._reported
+            yield from (ABSENT_OVERLAY,) if self._is_overlay_absent() else self._reported
         else:
             yield SILENT_OVERLAY if self._has_overlay else SILENT
 
@@ -123,6 +129,10 @@ class ContainerLink:
     def names(self) -> HostNames:
         """The last names. While the process is silent they lack the callers, whose addresses may have new owners."""
         return self._names.without_callers() if self._silence is None else self._names
+
+    def _is_overlay_absent(self) -> bool:
+        """Return whether to name the unit. Nothing starts a stopped one, so waiting would not help."""
+        return self._has_overlay and self._reported == (STARTING,) and not self._serving.locked()
 
     def calls(self) -> HostCalls:
         """Return the counts of this host's calls. While the process is silent, there are none."""

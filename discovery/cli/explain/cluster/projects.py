@@ -53,12 +53,13 @@ def _check_service(service: ServiceHosts, failed: Collection[str]) -> Iterator[F
             kind = "a standby" if copy.role == "standby" else "an inactive copy"
             what = f"has {kind} of {name}, which gets no calls although none runs on the active host {active_host}"
             yield Finding("problem", host, what, remedy)
+        elif not copy.status:
+            what = f"has a copy of {name} that is stopped or not registered, but hides the name from its neighbors"
+            what += f". The active host is {active_host}"
+            yield Finding("problem", host, what, copies.unregistered_remedy(host))
         elif copy.role == "inactive":
-            state = (
-                "gets no calls, but its own work goes on" if copy.status else "is not registered, but hides the name"
-            )
-            what = f"has an inactive copy of {name}, whose active host is {active_host}. The copy {state}"
-            yield Finding("problem", host, what, remedy)
+            what = f"has an inactive copy of {name}, whose active host is {active_host}"
+            yield Finding("problem", host, f"{what}. The copy gets no calls, but its own work goes on", remedy)
 
 
 def check_apart(facts: ClusterFacts) -> Iterator[Finding]:

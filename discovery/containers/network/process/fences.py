@@ -10,6 +10,7 @@ from typing import Final
 import msgspec
 
 from discovery.base.conditions import Condition
+from discovery.base.system import resources
 from discovery.base.system.saved_copy import SavedCopy
 from discovery.base.system.state_file import StateFile
 from discovery.containers.model.container import Inspected
@@ -106,4 +107,4 @@ class Fences:
         if self._error and self._wanted.subnets:
             what = f"cannot keep calls from the inactive copies of services: {self._error}"
             remedy = "stop the copies that `discovery project list` shows, or use a kernel with nftables for bridges"
-            yield Condition(CONDITION, what, remedy)
+            yield Condition(CONDITION, what, resources.remedy_for(self._error, remedy))

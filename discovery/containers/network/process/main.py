@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from discovery import __version__
 from discovery.base import conditions, limits
 from discovery.base.conditions import Condition
-from discovery.base.system import process
+from discovery.base.system import process, resources
 from discovery.base.system.saved_copy import PromptSaver, SavedCopy
 from discovery.base.system.sd_notify import Notifier
 from discovery.base.system.state_file import StateFile
@@ -399,7 +399,8 @@ class Overlay:
             yield FIREWALL_DROPS
         yield from control.table_conditions()
         if error := self._kernel.service_error:
-            yield Condition("service_addresses", f"cannot install the service addresses: {error}", KERNEL_REMEDY)
+            remedy = resources.remedy_for(error, KERNEL_REMEDY)
+            yield Condition("service_addresses", f"cannot install the service addresses: {error}", remedy)
 
     async def _handle_failure(self, error: OSError) -> None:
         """Report a failure that lasts. The last rules are still right for the containers that they know."""
@@ -412,7 +413,8 @@ class Overlay:
         if is_closed:
             self._probes.peers = ()
             last, what = InstalledNetwork(), "cannot set up the overlay"
-        failed = control.missing_program() or Condition("overlay", f"{what}: {error}", KERNEL_REMEDY)
+        remedy = resources.remedy_for(str(error), KERNEL_REMEDY)
+        failed = control.missing_program() or Condition("overlay", f"{what}: {error}", remedy)
         self._publish(self._without_new_rules(last, [failed]))
 
     def _without_new_rules(self, last: InstalledNetwork, raised: Sequence[Condition]) -> InstalledNetwork:

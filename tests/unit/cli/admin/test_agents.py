@@ -5,6 +5,8 @@ import json
 import pytest
 
 from discovery.base.access import host_tokens
+from discovery.base.traffic.hosts import HostNetwork
+from discovery.base.traffic.projects import ContainerService
 from discovery.cli.explain.cluster.diagnosis import diagnose
 from discovery.cli.explain.cluster.facts import ClusterFacts, NodeReport
 from harness.api import cluster_views as views
@@ -78,7 +80,16 @@ def test_status_lists_edges(cli, server):
     assert result.exit_code == 1, result.output
     assert "web-1  yes    10.0.0.4  3" in result.stdout
     assert "If its host is gone, run `discovery members remove web-2`" in result.stdout
-    assert "failed hosts: web-2\n-> run `discovery instances --host web-2`" in result.stdout
+    assert "failed hosts: web-2\n-> `discovery events --since 1h`" in result.stdout
+
+
+def test_status_names_the_containers_of_a_failed_host_whose_instances_have_expired(cli, server):
+    network = HostNetwork(container_services=(ContainerService("shop", "db"), ContainerService("shop", "web")))
+    agents = [*AGENTS[:2], agent("web-2", status="failed", lag=None, network=network)]
+    probe = (200, {}), (200, CLUSTER), (200, b"")
+    server.respond_with((200, CLUSTER), *probe, (200, listing(agents)), *NO_OUTAGES)
+
+    assert "failed hosts: web-2\nweb-2 had containers of shop/db, shop/web\n" in cli("status").stdout
 
 
 def test_status_lists_the_tokens_of_hosts_that_are_gone(cli, server, monkeypatch):

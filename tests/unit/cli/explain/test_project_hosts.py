@@ -138,7 +138,6 @@ async def test_second_copy_is_listed_and_reported(two_databases):
     assert served(two_databases) == ["h1"]
     assert re.search(r"shop +shared +db +h1 +h1 \(active, ready\), h2 \(inactive, ready\)", rows)
     assert (problem["kind"], problem["node"]) == ("problem", "h2")
-    assert "docker compose rm --stop --force db" in problem["remedy"]
     assert state(two_databases).roles("h1").contested == ("shop/db",)
 
 
@@ -471,6 +470,23 @@ async def test_nothing_advises_to_remove_the_last_copy_that_runs(two_databases):
 
     assert "active_host" in [each.get("code") for each in findings]
     assert not [each for each in findings if "docker compose rm" in each["remedy"]]
+
+
+async def test_nothing_advises_to_remove_a_copy_that_may_be_the_real_primary(two_databases):
+    """An empty copy that has started first looks just like the one with the data."""
+    findings = (await two_databases.explain("db.shop"))["findings"] + await about_shop(two_databases)
+
+    assert [each for each in findings if "service promote" in each["remedy"]]
+    assert not [each for each in findings if re.search(r"\b(rm|remove|down)\b", each["remedy"])]
+
+
+async def test_copy_that_is_not_registered_may_be_a_standby(two_databases):
+    two_databases.registry.apply(Deregister("shop", "db", "db-2"))
+
+    [problem] = await about_shop(two_databases)
+
+    assert "inactive copy" not in problem["what"]
+    assert problem["remedy"].startswith("if it is a standby")
 
 
 async def test_explain_says_that_a_network_hides_the_name_of_the_project(shop):

@@ -14,6 +14,7 @@ from discovery.base import feature_levels
 from discovery.base.command import MarkHost
 from discovery.base.model import Instance, Mirror
 from discovery.base.traffic.calls import CallerName, Tally, Update
+from discovery.base.traffic.projects import CallerGroup, PrivateContainer
 from harness.api.filled import filled
 from harness.api.registry import MemoryRegistry
 from harness.api.server import serving
@@ -178,6 +179,28 @@ async def test_change_names_the_callers_of_its_services_after_one_request(api, r
     assert notes == [f"note: this affects the callers of default/{name}: blog/app (1 min ago)" for name in services]
     assert gather.await_count == (1 if services else 0)
     assert "blog" not in result.stdout
+
+
+@pytest.mark.parametrize("line", ["maintenance on --host h2", "maintenance on --host h2 --dry-run", "drain web w2"])
+@pytest.mark.parametrize("setting", ["promote web --host h1 --force", "set web --use-priority"])
+async def test_hold_of_a_standby_affects_no_caller(api, registry, line, setting):
+    registry.register(Instance("default", "web", "w2", ("10.0.0.2",), host="h2", priority=1))
+    await run(api, f"service {setting}")
+    count_calls(registry, "web")
+
+    assert "affects" not in (await run(api, line)).stderr
+
+
+@pytest.mark.parametrize("line", ["maintenance on shop/db/db --dry-run", "maintenance on shop/db/db"])
+async def test_hold_names_the_neighbors_whose_calls_are_not_counted(api, registry, line):
+    members = [("db", "h1", "back"), ("worker", "h1", "back"), ("proxy", "h1", "front"), ("web", "h2", "back")]
+    for name, host, network in members:
+        meta = PrivateContainer(name, CallerGroup("shop", (network,))).to_meta()
+        registry.register(Instance("shop", name, name, ("172.18.0.2",), host=host, meta=tuple(sorted(meta.items()))))
+
+    result = await run(api, line)
+
+    assert "bare names on the same host are not counted, so this may also affect shop/worker\n" in result.stderr
 
 
 async def test_long_list_of_services_is_cut_short(api, registry):

@@ -1,13 +1,15 @@
 """The container process with the network, between a fake daemon, a fake engine and a fake kernel."""
 
 import asyncio
+import errno
+import os
 import signal
 import socket
 import threading
 from functools import partial
 from ipaddress import IPv4Network
 from types import SimpleNamespace
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, patch
 
 import pytest
 
@@ -15,13 +17,15 @@ from discovery.base import limits
 from discovery.base.reserved_keys.overlay_blocks import OverlayHost, OverlayHosts
 from discovery.base.system.state_file import StateFile
 from discovery.base.traffic.calls import HostCalls
-from discovery.containers.model import overlay_files
+from discovery.containers.model import compose, overlay_files
+from discovery.containers.model.host_roles import HostRoles
 from discovery.containers.model.messages import Answering, Bye, Peers, Status
 from discovery.containers.model.overlay_files import Backend, BalancedService, InstalledNetwork, Membership, Services
 from discovery.containers.model.settings import TrackerSettings
-from discovery.containers.network.kernel import changes, probes
+from discovery.containers.network.kernel import changes, control, probes
 from discovery.containers.network.model import ledger
 from discovery.containers.network.model.calls import Call
+from discovery.containers.network.model.fence import Fence
 from discovery.containers.network.model.host import HostState, Link
 from discovery.containers.network.process import engines, fences, main, stand_in
 from discovery.containers.tracker import main as tracker
@@ -493,6 +497,34 @@ async def test_lasting_failure_is_reported_and_closes_only_an_unguarded_tunnel(r
 
         running.kernel.is_failing = False
         await until(lambda: running.address() and not running.report().conditions)
+
+
+async def test_full_process_table_is_named_as_the_cause(host, monkeypatch):
+    def apply(plan, state):
+        with patch("subprocess.run", side_effect=BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))):
+            control.set_fence(Fence(("172.17.0.0/16",)))
+
+    monkeypatch.setattr(main, "FAILING_S_MAX", 0)
+    host.kernel.apply = apply
+    host.start()
+
+    assert "limit of processes" in (await host.condition("cannot run nft")).remedy
+
+
+async def test_address_is_silent_only_until_its_container_may_have_listened(host, monkeypatch):
+    """The fake engine's containers have no processes, so the tracker's observation is replaced too."""
+    observed = tracker.Observed({}, has_never_listened=True)
+    monkeypatch.setattr(tracker.Tracker, "_describe", lambda *_: observed)
+    monkeypatch.setattr(compose, "service_of", lambda labels: ("batch", "job"))
+    monkeypatch.setattr(HostRoles, "of", lambda self, labels: "active")
+    host.start()
+    await until(host.address)
+    assert list(host.overlay._silent.values()) == ["batch"]
+
+    observed = tracker.Observed({})
+    host.overlay.describe_again(ID)
+
+    assert host.overlay._silent == {}
 
 
 async def test_failure_from_the_start_is_logged_once(host, monkeypatch, caplog):

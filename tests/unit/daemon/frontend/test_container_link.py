@@ -65,6 +65,15 @@ async def process_in(directory):
             yield process
 
 
+async def test_stopped_unit_of_the_overlay_is_named_at_once(tmp_path):
+    config = Config(id="h1", data_dir=str(tmp_path), containers=Containers(engines=(URL,), overlay="10.210.0.0/16"))
+    settings = NodeSettings(config, "", "", "", (), -1, -1, "", {}, tracker_socket=str(tmp_path / "news"))
+
+    [condition] = ContainerLink(settings, lambda _: None, lambda: None, lambda: None).conditions()
+
+    assert "discovery-overlay" in condition.remedy
+
+
 async def test_process_that_exits_again_and_again_is_a_problem_until_one_reports(tmp_path):
     async with daemon_in(tmp_path) as daemon:
         for _ in range(5):
