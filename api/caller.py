@@ -6,6 +6,7 @@ own token may speak for the edge that they name. See ``docs/edge.md``.
 
 import logging
 from collections.abc import Callable, Iterable
+from functools import partial
 from ipaddress import ip_address
 from typing import Final, get_args
 
@@ -23,7 +24,7 @@ from discovery.api.request.token_access import AGENT_RULE, speaks_for
 from discovery.base.errors import Forbidden, NotApplied, Unauthorized
 from discovery.base.model import is_host_name, is_label
 from discovery.base.reserved_keys import catalog_names, catalog_records, core_keys
-from discovery.base.reserved_keys.agents import AgentInfo, Caller, ClientPlace, is_loopback
+from discovery.base.reserved_keys.agents import PROXY_REMEDIES, AgentInfo, Caller, ClientPlace, ProxyFault, is_loopback
 from discovery.base.system import netlink
 
 logger: Final = logging.getLogger(__name__)
@@ -39,6 +40,7 @@ HOPS: Final = istr("X-Registry-Hops")
 
 NETWORKS_TTL_S: Final = 1.0
 # Stored checks need these very objects, because msgspec omits a default string only if it is the same object.
+_PROXY_FAULTS: Final[dict[str, ProxyFault]] = {fault: fault for fault in PROXY_REMEDIES}
 _PLACES: Final[dict[str, ClientPlace]] = {place: place for place in get_args(ClientPlace)}
 
 
@@ -89,7 +91,15 @@ class Callers:
         address = self._host_of(client or peer, agent, peer)
         # Other hosts cannot call a loopback address, unless the whole cluster is on this one.
         is_usable = bool(client) and (not is_loopback(address) or is_loopback(agent.address))
-        return Caller(agent.name, agent.address, address, "remote", is_hidden=not is_usable, is_proxied=True)
+        caller = Caller(agent.name, agent.address, address, "remote", is_proxied=True)
+        if is_usable:
+            return caller
+        return replace(caller, is_hidden=True, proxy_fault=self._proxy_fault(request, peer))
+
+    def _proxy_fault(self, request: web.BaseRequest, peer: str) -> ProxyFault:
+        if peer in self._trusted:
+            return "unnamed"
+        return "untrusted" if proxies.names_client(request.headers) else "hidden"
 
     def _host_of(self, address: str, agent: AgentInfo, peer: str) -> str:
         """Return the agent's address in place of one that, to the proxy at ``peer``, means this host or a container."""
@@ -179,9 +189,10 @@ async def forwarded_caller(call: Call, trusted: bool) -> Caller:
     own, name = call.app.agent, call.request.headers.get(AGENT)
     address, place = described_client(call)
     proxy = call.request.headers.get(proxies.PROXY)
-    is_proxied, is_hidden = proxy is not None, proxy == proxies.HIDDEN
+    fault = _PROXY_FAULTS.get(proxy or "")
+    client = partial(Caller, is_hidden=fault is not None, is_proxied=proxy is not None, proxy_fault=fault)
     if name is None and trusted:
-        return Caller(own.name, own.address, address, "remote", is_hidden=is_hidden, is_proxied=is_proxied)
+        return client(own.name, own.address, address, "remote")
     if name is None:
         return replace(call.app.direct_caller(call), place="remote")
     if not trusted:
@@ -195,7 +206,7 @@ async def forwarded_caller(call: Call, trusted: bool) -> Caller:
     if is_reserved or (record is not None and record.role != "edge"):
         raise Forbidden(f"{name} is the name of a cluster member or a catalog node; give the edge another --id")
     agent_address = "" if record is None else record.address
-    return Caller(name, agent_address, address, place, is_hidden=is_hidden, is_proxied=is_proxied)
+    return client(name, agent_address, address, place)
 
 
 def missing_permission() -> Forbidden:

@@ -120,7 +120,7 @@ class Identity:
         else:
             headers = self.own_description(caller.address if is_host_name(caller.origin) else caller.origin, "remote")
         if caller.is_proxied:
-            headers[PROXY] = HIDDEN if caller.is_hidden else NAMED
+            headers[PROXY] = caller.proxy_fault or NAMED
         return headers
 
     async def _relayed_description(self, call: Call) -> dict[str, str]:

@@ -12,7 +12,7 @@ from multidict import CIMultiDict, CIMultiDictProxy, istr
 Headers = CIMultiDict[str] | CIMultiDictProxy[str]
 
 PROXY: Final = istr("X-Registry-Proxy")
-"""An edge's word on a client that came through a proxy: :data:`NAMED` or :data:`HIDDEN`."""
+"""An edge's word on a client that came through a proxy: :data:`NAMED`, or the fault by which the proxy hides it."""
 NAMED: Final = "named"
 HIDDEN: Final = "hidden"
 
@@ -39,6 +39,11 @@ def is_proxied(headers: Headers) -> bool:
     return not headers.keys().isdisjoint(_SIGNS)
 
 
+def names_client(headers: Headers) -> bool:
+    """Return whether a request has a header in which a trusted proxy would name its client."""
+    return any(_chains(headers))
+
+
 def original_hosts(headers: Headers) -> list[str]:
     """Return the values that ``Host`` had before a proxy replaced it."""
     return [*_items(headers, hdrs.X_FORWARDED_HOST), *filter(None, _forwarded(headers, "host"))]
@@ -59,8 +64,7 @@ class TrustedProxies:
         """Return the client's address as the trusted proxies report it, or an empty string if they do not."""
         if peer not in self:
             return ""
-        chains = (_items(headers, hdrs.X_FORWARDED_FOR), _forwarded(headers, "for"), _items(headers, X_REAL_IP))
-        clients = [self._follow(peer, chain) for chain in chains if chain]
+        clients = [self._follow(peer, chain) for chain in _chains(headers) if chain]
 
         # A proxy writes one of these headers, and passes the others on as its client wrote them. We cannot tell which,
         # so they must agree. One that ends at a trusted address may only describe the last hop, as X-Real-IP does.
@@ -81,6 +85,11 @@ class TrustedProxies:
             if str(ip) not in self:
                 break
         return client
+
+
+def _chains(headers: Headers) -> tuple[list[str], ...]:
+    """Return the hops in each header that can name the client."""
+    return _items(headers, hdrs.X_FORWARDED_FOR), _forwarded(headers, "for"), _items(headers, X_REAL_IP)
 
 
 def _items(headers: Headers, name: istr) -> list[str]:

@@ -52,6 +52,14 @@ DUPLICATE_REMEDY: Final = (
 Role = Literal["node", "edge"]
 ClientPlace = Literal["host", "container", "remote"]
 """Where a client runs: in the agent's network namespace, behind a container bridge of its host, or elsewhere."""
+ProxyFault = Literal["untrusted", "unnamed", "hidden"]
+"""Why a proxy hides its client: it is not trusted, it names no usable client, or both."""
+_TRUST_REMEDY: Final = "add the proxy to http.trusted_proxies on the node or edge that it calls"
+PROXY_REMEDIES: Final[dict[ProxyFault, str]] = {
+    "untrusted": _TRUST_REMEDY,
+    "unnamed": "let the proxy set X-Forwarded-For to the client's address",
+    "hidden": f"{_TRUST_REMEDY}, and let it set X-Forwarded-For",
+}
 
 
 def is_locality(text: str) -> bool:
@@ -161,6 +169,7 @@ class Caller(msgspec.Struct, frozen=True):
         from_file: the client is the agent itself, with a definition from its ``services_dir``.
         is_hidden: ``address`` may be that of a load balancer or a proxy, and so be shared by many clients.
         is_proxied: the request has passed an HTTP proxy.
+        proxy_fault: why that proxy hides the client, if it does.
     """
 
     agent: str
@@ -170,6 +179,7 @@ class Caller(msgspec.Struct, frozen=True):
     from_file: bool = False
     is_hidden: bool = False
     is_proxied: bool = False
+    proxy_fault: ProxyFault | None = None
 
     @property
     def is_local(self) -> bool:
@@ -191,12 +201,10 @@ class Caller(msgspec.Struct, frozen=True):
         """Why a registration of this client must state its address, and the remedy; empty if it need not."""
         if not self.is_hidden:
             return ""
-        if not self.is_proxied:
+        if self.proxy_fault is None:
             return "is required at the external URL, because a load balancer may hide the client's address"
-        return (
-            f"is required, because the proxy at {self.address} hides the client's address; state the address, or add "
-            "the proxy to http.trusted_proxies on the node or edge that it calls, and let it set X-Forwarded-For"
-        )
+        cause = f"the proxy at {self.address} hides the client's address"
+        return f"is required, because {cause}; state the address, or {PROXY_REMEDIES[self.proxy_fault]}"
 
 
 class ClusterSettings(msgspec.Struct, frozen=True):

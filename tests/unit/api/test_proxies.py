@@ -128,6 +128,14 @@ async def test_registration_is_refused_if_a_trusted_proxy_names_no_client(trusti
 
     assert response.status == 400
     assert b"X-Forwarded-For" in response.body
+    assert b"http.trusted_proxies" not in response.body
+
+
+@pytest.mark.parametrize(("headers", "lacks_header"), [(FORWARDED, False), ({"Via": "1.1 squid"}, True)], ids=str)
+async def test_refusal_asks_another_proxy_for_a_header_only_if_it_sends_none(wary, headers, lacks_header):
+    response = await wary.request("PUT", WEB, {}, headers)
+
+    assert (b"X-Forwarded-For" in response.body) == lacks_header
 
 
 async def test_stated_address_is_accepted_through_any_proxy(wary):
