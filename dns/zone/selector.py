@@ -179,6 +179,10 @@ class _Ladders:
         if not ladder:
             del self._ladders[name]
 
+    def has_weight_0(self) -> bool:
+        """Return whether the instances of a cell have weight 0."""
+        return not all(name.profile.has_weight for name in self._ladders)
+
     def tops(self, cells: dict[_CellKey, _Cell], needed: int) -> Iterator[_CellKey]:
         """Yield the best cells of each ladder, until they have ``needed`` instances and records of each type."""
         for ladder in self._ladders.values():
@@ -365,6 +369,9 @@ class Pool:
         draws_from_all = policy is not None and policy.use_weight and not policy.use_priority
         if self._ladders is None or draws_from_all or self.suspect_cells:
             return self._cells
+        uses_priority = policy is not None and policy.use_priority
+        if not uses_priority and not self._by_tag and self._ladders.has_weight_0():
+            return self._cells  # each priority decides for itself whether weight 0 is left out
         return self._ladders.tops(self._cells, self._context.needed())
 
     def addresses(self, rtype: int, ports: Ports = None) -> AnswerPlan[bytes] | None:

@@ -199,7 +199,8 @@ def _slots(
     fractions: dict[str, Fraction] = {}
     total_share = sum(group.weight for group in groups)
     for group, members in zip(groups, selected.members, strict=True):
-        used = _subset(members, group_size_max, position)
+        weighted = [spec for spec in members if spec.weight] if uses_weight else []  # weight 0 would get no slot
+        used = _subset(weighted or members, group_size_max, position)
         weights = selection.effective_weights([spec.weight if uses_weight else 1 for spec in used])
         total_weight = sum(weights)
         for spec, weight in zip(used, weights, strict=True):

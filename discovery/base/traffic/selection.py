@@ -272,10 +272,12 @@ def idle(profiles: Collection[Profile], *, by_tag: bool = False) -> dict[Profile
     best = min((key.priority for key in rest), default=0)
     found |= {key: "priority" for key in rest if key.priority != best}
 
-    # Weights come last, as in RFC 2782. Many primaries have weight 0 only because nothing competes with them.
-    rest = [key for key in rest if key not in found]
-    if not by_tag and any(key.has_weight for key in rest):
-        found |= {key: "weight" for key in rest if not key.has_weight}
+    # As in RFC 2782, weights count only within one priority, under any policy. Many primaries and backups have
+    # weight 0 only because nothing competes with them.
+    if not by_tag:
+        rest = [key for key in rest if key not in found]
+        weighted_ranks = {key.rank for key in rest if key.has_weight}
+        found |= {key: "weight" for key in rest if not key.has_weight and key.rank in weighted_ranks}
     return found
 
 
@@ -398,7 +400,8 @@ def _group(
     by_order: dict[tuple[int, bool, int], list[Profile]] = {}
     for key in counts.keys() - chosen:
         fallback_distance = len(names) if key in suspects else key.distance  # hidden suspects come after every tier
-        by_order.setdefault((key.priority, not key.has_weight, fallback_distance), []).append(key)
+        is_outweighed = key in skipped and not key.has_weight
+        by_order.setdefault((key.priority, is_outweighed, fallback_distance), []).append(key)
     fallbacks = tuple(frozenset(by_order[order]) for order in sorted(by_order))
 
     size = sum(counts[key] for key in chosen)

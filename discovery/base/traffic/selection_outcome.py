@@ -61,7 +61,7 @@ def why_left_out(rule: RuleName, priority: int) -> str:
     if rule == "priority":
         return f"is a standby: its priority is {priority}, and instances with a lower value are ready"
     if rule == "weight":
-        return "has weight 0, and instances with a higher weight are ready"
+        return "has weight 0, and instances of its priority with a higher weight are ready"
     return "is suspect, and other instances can take its traffic"
 
 

@@ -20,7 +20,7 @@ def report(client: http.Client, instances: Sequence[InstanceView], weight: int) 
     for instance in instances:
         if _gets_traffic(client, instance):
             name = output.instance_name(instance)
-            reason = "no instance with a higher weight can take its place"
+            reason = "no instance of its priority with a higher weight can take its place"
             output.warn(output.row([f"{name} still gets traffic, because {reason}; to stop that, drain it"]))
 
 

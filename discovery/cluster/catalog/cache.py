@@ -58,7 +58,7 @@ class ListedInstance(msgspec.Struct, frozen=True, gc=False):
 
 
 class ShortResponse(msgspec.Struct, frozen=True, gc=False):
-    """A complete list that fits one write. ``index`` is 0 if it depends on more than this service."""
+    """A list that fits one write, or a service's part of a longer one. ``index`` is 0 if it depends on more."""
 
     body: bytes
     index: int
@@ -123,6 +123,8 @@ class CatalogCache:
         """Cache a response until the service changes. It is kept only along with the service's instances."""
         service = self.services.get(label)
         if service is None or query in service.responses:
+            return
+        if self.services.size(label) + _response_size(query, response) > limits.CONSUL_LISTS_BYTES_MAX:
             return
         freed = service.drop_responses() if len(service.responses) == _RESPONSES_PER_SERVICE else 0
         service.responses[query] = response

@@ -3,13 +3,14 @@
 import asyncio
 import random
 
+import dnslib
 import pytest
 from msgspec.structs import replace
 
 from discovery.api.request import candidate_cache
 from discovery.base.command import Deregister, SetService
 from discovery.base.model import Instance, Policy, Port, Service
-from discovery.base.traffic import balancing
+from discovery.base.traffic import balancing, selection
 from discovery.base.traffic.selection import Position
 from discovery.client import AsyncClient
 from discovery.dns.zone import service as dns_service
@@ -78,7 +79,8 @@ class Web:
         if policy.use_priority:
             specs = [spec for spec in specs if spec.priority == min(each.priority for each in specs)]
         if not tag:
-            specs = [spec for spec in specs if spec.weight] or specs
+            weighted = {spec.priority for spec in specs if spec.weight}
+            specs = [spec for spec in specs if spec.weight or spec.priority not in weighted]
         return numbers(spec.id for spec in specs)
 
     def dns(self, name):
@@ -205,6 +207,63 @@ async def test_blocking_query_returns_for_an_instance_that_has_not_changed(web, 
 
     async with asyncio.timeout(10):
         assert (await waiting).body != before.body
+
+
+@pytest.mark.parametrize("weights", [(0, 5), (5, 0)])
+async def test_weight_0_changes_no_failover_priority(web, weights):
+    web.put(instance(1, weight=weights[0]), instance(2, weight=weights[1], priority=10))
+
+    reply = dnslib.DNSRecord.parse(web.worker.handle_datagram(query_packet(f"_http._tcp.{WEB}", "SRV")))
+
+    assert {record.rdata.priority: record.rdata.weight for record in reply.rr} == {0: weights[0], 10: weights[1]}
+    assert web.dns(WEB) == {1, 2}
+    if is_mounted("envoy"):
+        assert await web.envoy("web.default") == {1}
+
+
+def test_service_address_has_no_empty_share_for_a_backup_with_weight_0():
+    specs = [instance(1), instance(2, weight=0, priority=10)]
+    shares = balancing.shares_by_port(specs, Policy(use_weight=True), Position(), 0, ())["80/tcp"]
+    assert [share.instance.id for share in shares] == ["i1"]
+
+
+def test_idle_instances_of_a_service_with_many_priorities_displace_no_others(web):
+    web.put(instance(1), instance(2, weight=0, priority=1))
+    web.put(*[instance(number, weight=0) for number in range(3, 70)])
+    web.put(*[instance(number, priority=number) for number in range(70, 210)])
+
+    assert {1, 2} <= web.dns(WEB)
+
+
+async def test_warning_gives_no_traffic_to_an_instance_without_a_share(web):
+    for number, status in ((1, "warning"), (2, "passing")):
+        service = {"Name": "web", "ID": f"i{number}", "Tags": [f"v{number}"], "Address": f"10.0.0.{number}"}
+        check = {"TTL": "60s", "Status": status}
+        await web.client.request("PUT", "/v1/agent/service/register", service | {"Check": check})
+    web.set_policy(NO_V2)
+
+    assert await consul(web.client) == set()
+    assert await web.healthy() == set()
+    assert await consul(web.client, f"{PASSING}&tag=v2") == {2}
+
+
+@pytest.mark.parametrize("path", ["/v1/health/state/any", "/v1/health/checks/web"])
+async def test_checks_of_an_unchanged_service_need_no_new_decision(web, path, monkeypatch):
+    web.put(instance(1), instance(2, weight=0))
+    await get(web.client, path)
+    web.registry.register(replace(instance(3), service="other"))
+    monkeypatch.delattr(selection, "idle")
+
+    assert await web.by_checks(path) == {1}
+
+
+async def test_health_list_encodes_only_the_check_of_a_changed_instance(web, monkeypatch):
+    web.put(instance(1), instance(2, weight=0))
+    await get(web.client, HEALTH)
+    web.put(instance(3))
+    monkeypatch.delattr("discovery.integrations.consul.api.no_traffic.check_json")
+
+    assert await web.healthy() == {1, 3}
 
 
 async def test_filter_sees_the_check_of_an_instance_without_traffic(web):

@@ -9,7 +9,7 @@ An item of ``None`` in a list marks a skipped entry. It lets a long scan pause, 
 """
 
 import itertools
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -182,14 +182,18 @@ async def list_service(
     if request.has("near"):
         ordered = nearness.nearest_first(selected, await nearness.origin(request), lambda item: item.position)
         selected = [item async for item in in_slices(ordered)]
-    if only_passing:
-        selected = [item for item in selected if item.status == "passing"]
     if request.has("filter"):
         selected = [item async for item in in_slices(selected) if predicate(msgspec.json.decode(item.json))]
-    if has_suspects or (fields is HEALTH and store.may_have_idle(request.namespace, label)):
-        body = json_array(await _with_traffic(request, label, selected, predicate, only_passing=only_passing))
+    may_have_idle = fields is HEALTH and store.may_have_idle(request.namespace, label)
+    if only_passing and (has_suspects or may_have_idle):
+        parts = [item.json for item in await no_traffic.passing(request, label, selected)]
+    elif only_passing:
+        parts = [item.json for item in selected if item.status == "passing"]
+    elif may_have_idle:
+        parts = await no_traffic.entries(request, label, format, selected, predicate)
     else:
-        body = json_array([item.json for item in selected])
+        parts = [item.json for item in selected]
+    body = json_array(parts)
 
     # A cached response would outlast a change to the members, to staleness, or to the default for min_healthy.
     is_cacheable = label != SERVER_SERVICE and not has_suspects
@@ -198,27 +202,6 @@ async def list_service(
         has_one_topic = len(labels(name)) == 1 and lists.viewpoint is None
         cache_response(request, label, format, ShortResponse(body, index if has_one_topic else 0))
     return request.respond_encoded(body, index)
-
-
-async def _with_traffic(
-    request: ConsulRequest,
-    label: str,
-    instances: Sequence[ListedInstance],
-    predicate: Callable[[Any], bool],
-    *,
-    only_passing: bool,
-) -> list[bytes]:
-    """Encode the entries of a health list so that no client picks an instance that gets no traffic."""
-    rules = await no_traffic.rules(request, label, instances)
-    if only_passing:
-        return [item.json for item, rule in zip(instances, rules, strict=True) if rule is None]
-    parts = []
-    async for item, rule in in_slices(zip(instances, rules, strict=True)):
-        if rule is None or not no_traffic.is_shown(rule):
-            parts.append(item.json)
-        elif predicate(entry := no_traffic.with_check(item, rule)):  # the filter may ask for healthy instances
-            parts.append(msgspec.json.encode(entry))
-    return parts
 
 
 def _address_topics(request: ConsulRequest, name: str) -> tuple[Topic, ...]:

@@ -4,7 +4,7 @@ A long read pauses, and the state may change meanwhile. Each instance is read fr
 than the start of the read. A *label* is a service's name in the registry.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -12,7 +12,7 @@ import msgspec
 from discovery.api.consul_wire.request import ConsulRequest, local_address
 from discovery.api.http import read_budget
 from discovery.api.http.chunked import SINGLE_WRITE_BYTES
-from discovery.api.request.pagination import SCAN_STEP
+from discovery.api.request.pagination import CHECKPOINT_ITEMS, SCAN_STEP
 from discovery.base.access import acl
 from discovery.base.traffic import health
 from discovery.cluster.catalog.cache import CatalogCache, ListedInstance, Query, ShortResponse, TagLists, cache_key
@@ -143,6 +143,61 @@ class CatalogLists:
                         keep = self._index.cache.put(key, variant, id, instance)
                 await read_budget.checkpoint()
         return instances
+
+    async def derived(
+        self,
+        label: str,
+        format: Format,
+        instances: Sequence[ListedInstance],
+        kind: str,
+        encode: Callable[[ListedInstance], bytes],
+    ) -> dict[str, bytes]:
+        """Return ``encode`` of some results of :meth:`instances`, by ID. Each is cached as long as its instance."""
+        key = cache_key(label, self._site)
+        source = (format, self._address, self._datacenter, self.viewpoint)
+        variant = (*source, kind)
+        found = {}
+        for start in range(0, len(instances), CHECKPOINT_ITEMS):
+            step = instances[start : start + CHECKPOINT_ITEMS]
+            ids = [item.spec.id for item in step]
+            cache = self._index.cache
+            sources = cache.get(key, source, ids)
+            for item, current, cached in zip(step, sources, cache.get(key, variant, ids), strict=True):
+                is_shared = item is current  # otherwise it has changed during a pause, or only this request has it
+                if cached is not None and is_shared:
+                    found[item.spec.id] = cached.json
+                    continue
+                json = found[item.spec.id] = encode(item)
+                if is_shared:
+                    cache.put(key, variant, item.spec.id, msgspec.structs.replace(item, json=json))
+            await read_budget.checkpoint()
+        return found
+
+    async def summary(
+        self,
+        label: str,
+        format: Format,
+        query: Query,
+        encode: Callable[[Sequence[ListedInstance]], Awaitable[bytes]],
+    ) -> bytes:
+        """Return ``encode`` of all instances of a service. It is cached under ``query`` until the service changes."""
+        call = self._call
+        if not call.can_read(self._namespace, label):
+            return b""
+        key = cache_key(label, self._site)
+        query = (*query, self._address, self._datacenter, self.viewpoint)
+        is_shared = not call.edition
+        if is_shared and (cached := self._index.cache.response(key, query)) is not None:
+            return cached.body
+
+        store = call.store
+        revision = store.revision
+        instances = await self.instances(label, format)
+        body = await encode(instances)
+        is_current = call.store is store and store.revision == revision
+        if is_shared and is_current and self.is_complete(label, instances):
+            self._index.cache.put_response(key, query, ShortResponse(body, 0))
+        return body
 
     def is_complete(self, label: str, instances: Sequence[ListedInstance]) -> bool:
         """Return whether these are all instances of a service, and will stay valid until the service changes."""

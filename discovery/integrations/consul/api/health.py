@@ -5,7 +5,7 @@ The generators here yield ``None`` where a long scan may pause; responses omit t
 
 import functools
 import itertools
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -15,6 +15,7 @@ from discovery.api.consul_wire.request import ConsulRequest, filter_items
 from discovery.api.request.pagination import in_slices
 from discovery.base.reserved_keys.catalog_records import STATUSES, CheckRecord, NodeRecord
 from discovery.base.traffic.selection import Position
+from discovery.cluster.catalog.cache import ListedInstance
 from discovery.cluster.catalog.fields import reject
 from discovery.cluster.catalog.index import ALL_CHECKS, node_topics
 from discovery.cluster.catalog.reader import CatalogNodes, CatalogReader, ServiceEntry, stored_label
@@ -52,7 +53,7 @@ def health_json(reader: CatalogReader, entry: ServiceEntry) -> dict[str, Any]:
     return {
         "Node": node_json(entry.node, reader.datacenter),
         "Service": service_json(entry),
-        "Checks": [*node_checks, *service_checks],
+        "Checks": [*node_checks, *service_checks],  # last, so that no_traffic can append to its JSON
     }
 
 
@@ -67,23 +68,29 @@ async def checks(request: ConsulRequest) -> web.Response:
         for check in (None, *reader.checks_of(entry))
     )
     idle = await _idle_checks(request, [stored_label(request.call.store, name, request.namespace)])
-    return await _checks_response(request, itertools.chain(items, idle), index)
+    return await _checks_response(request, itertools.chain(items, _decoded(idle)), index)
 
 
-async def _idle_checks(request: ConsulRequest, labels: Iterable[str]) -> list[dict[str, Any]]:
-    """Return the check of each instance of these services that gets no traffic."""
-    lists = CatalogLists(request)
-    found = []
-    async for label in in_slices(labels):
-        if not request.call.store.may_have_idle(request.namespace, label):
-            continue
-        listed = await lists.instances(label, health_json)
+async def _idle_checks(request: ConsulRequest, labels: Iterable[str]) -> list[bytes]:
+    """Return the checks of the idle instances: for each service that has some, their JSON separated by commas."""
+
+    async def encode(label: str, listed: Sequence[ListedInstance]) -> bytes:
         instances = [item async for item in in_slices(listed) if node_matches(request, item.node_meta)]
-        rules = await no_traffic.rules(request, label, instances)
-        async for item, rule in in_slices(zip(instances, rules, strict=True)):
-            if rule is not None and no_traffic.is_shown(rule):
-                found.append(no_traffic.with_check(item, rule)["Checks"][-1])
-    return found
+        found = await no_traffic.checks(request, label, health_json, instances)
+        return b",".join(found.values())
+
+    lists = CatalogLists(request)
+    query = ("idle checks", request.has("tag"), *request.params("node-meta"))
+    parts = []
+    async for label in in_slices(labels):
+        if request.call.store.may_have_idle(request.namespace, label):
+            parts.append(await lists.summary(label, health_json, query, functools.partial(encode, label)))
+    return [part for part in parts if part]
+
+
+def _decoded(parts: Iterable[bytes]) -> Iterator[dict[str, Any]]:
+    for part in parts:
+        yield from msgspec.json.decode(b"[%b]" % part)
 
 
 async def _checks_response(request: ConsulRequest, items: Iterable[dict[str, Any] | None], index: int) -> web.Response:
@@ -138,10 +145,9 @@ async def state(request: ConsulRequest) -> web.StreamResponse:
     parts = await scan_json(request, _checks_in_state(request, state))
     if state == ANY:
         idle = await _idle_checks(request, _selective_services(request))
-        parts = [*parts, *map(msgspec.json.encode, idle)]
+        parts = [*parts, *idle]
     if request.param("filter") or request.has("near"):
-        items = (check for part in parts for check in msgspec.json.decode(b"[%b]" % part))
-        return await _checks_response(request, items, index)
+        return await _checks_response(request, _decoded(parts), index)
     return request.respond_encoded(json_array(parts), index)
 
 

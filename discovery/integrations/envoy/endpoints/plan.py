@@ -9,12 +9,15 @@ Interchangeable endpoints are of one :class:`Kind`, and the plan depends only on
 
 import math
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from itertools import groupby
+from operator import attrgetter
 from typing import Final, NamedTuple
 
-from discovery.base.traffic.selection import Decision, Profile, effective_weights
+from discovery.base.traffic.selection import Decision, Group, Profile, effective_weights
 
 WEIGHT_TOTAL: Final = 10**9  # of a priority whose weights are scaled; it fits a signed 32-bit integer
 _SIGNIFICANT_BITS: Final = 9  # of a scaled weight; a share is then off by at most 0.1 points
+_RANK: Final = attrgetter("rank")
 
 
 class Role(NamedTuple):
@@ -48,29 +51,46 @@ def plan(sizes: Mapping[Kind, int], decision: Decision, levels_max: int) -> list
         for role in kind.roles:
             holders.setdefault(role.profile, []).append((kind, role))
     placed: set[Kind] = set()
-    groups = [(group.weight, _steps((group.profiles, *group.fallbacks), holders, placed)) for group in decision.groups]
+    groups = [(group.weight, _steps(_in_order(group), holders, placed)) for group in decision.groups]
     levels = list(_levels(groups, sizes, placed))
     standbys = [key for key in holders if key.tags]
-    standbys.sort(key=lambda key: (key.priority, not key.has_weight, key.distance, key.tags))
+    outweighed = {key for key in decision.idle if not key.has_weight}
+    standbys.sort(key=lambda key: (key.priority, key in outweighed, key.distance, key.tags))
     levels += _levels([(1, _steps([(key,) for key in standbys], holders, placed))], sizes, placed)
     if len(levels) > levels_max:
         levels[levels_max - 1 :] = [{kind: 1.0 for level in levels[levels_max - 1 :] for kind in level}]
     return [_integer_weights(level, sizes) for level in levels]
 
 
+def _in_order(group: Group) -> list[list[Profile]]:
+    """Return the profiles of a group in the order in which they take over. Each list has one instance priority.
+
+    Weight 0 waits only for the weighted instances of its own priority, and not for their backups.
+    """
+    steps: list[list[Profile]] = []
+    for profiles in (group.profiles, *group.fallbacks):
+        by_rank = groupby(sorted(profiles, key=_RANK), key=_RANK)
+        steps += [list(keys) for _, keys in by_rank]
+    last_weighted = {key.rank: index for index, keys in enumerate(steps) for key in keys if key.has_weight}
+
+    def place(index: int) -> int:
+        return min(index, last_weighted.get(steps[index][0].rank, index))
+
+    return [steps[index] for index in sorted(range(len(steps)), key=place)]
+
+
 def _steps(
     sets: Iterable[Iterable[Profile]], holders: Mapping[Profile, list[tuple[Kind, Role]]], placed: Collection[Kind]
 ) -> Iterator[_Step]:
-    """Yield the kinds of each set of profiles by instance priority, except those that have been placed meanwhile."""
+    """Yield the kinds of each set of profiles, except those that have been placed meanwhile."""
     for profiles in sets:
-        by_priority: dict[int, _Step] = {}
+        step: _Step = {}
         for key in profiles:
             for kind, role in holders[key]:
-                step = by_priority.setdefault(role.priority, {})
-                step[kind] = max(role.weight, step.get(kind, 0))  # it is one server, so weights are not added
-        for priority in sorted(by_priority):
-            if step := {kind: weight for kind, weight in by_priority[priority].items() if kind not in placed}:
-                yield step
+                if kind not in placed:
+                    step[kind] = max(role.weight, step.get(kind, 0))  # it is one server, so weights are not added
+        if step:
+            yield step
 
 
 def _levels(

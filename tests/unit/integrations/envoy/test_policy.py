@@ -115,9 +115,8 @@ async def test_standbys_follow_the_primaries(web: Web, use_priority: bool, level
 
 @pytest.mark.parametrize("policy", [None, Policy(use_weight=True), Policy(use_priority=True)])
 async def test_weight_zero_comes_after_the_others_and_before_standbys(web: Web, policy: Policy | None) -> None:
-    standbys = [instance(3, priority=1)] if policy and policy.use_priority else []
-    await web.set(policy, instance(1, weight=1), instance(2, weight=0), *standbys)
-    await web.expect({1: 1}, {2: 1}, *[{3: 1} for _ in standbys])
+    await web.set(policy, instance(1, weight=1), instance(2, weight=0), instance(3, priority=1))
+    await web.expect({1: 1}, {2: 1}, {3: 1})
 
 
 async def test_instance_with_two_tags_gets_a_part_of_both_shares(web: Web) -> None:

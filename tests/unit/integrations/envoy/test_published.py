@@ -1,6 +1,7 @@
 """Envoy gets the endpoints that DNS publishes, for random services whose instances share addresses and ports."""
 
 import json
+import math
 import random
 from collections import defaultdict
 from typing import Any
@@ -38,11 +39,16 @@ async def test_healthy_envoy_endpoints_are_those_that_dns_publishes(registry: An
         registry.store, "web.default", ResourceName("default", "web"), ENCODING, Position()
     )
     groups = json.loads(b"".join(encoded.chunks).removeprefix(b","))["endpoints"]
+    has_weight_0 = not all(spec.weight for spec in specs.values())
     sent, healthy, ranks = [], {}, set()
     for group, member in ((item, member) for item in groups for member in item["lb_endpoints"]):
         endpoint = member["endpoint"]
-        priority = specs[endpoint["hostname"]].priority
-        ranks.add((priority, group["priority"]))
+        owner = specs[endpoint["hostname"]]
+        priority = owner.priority
+        order = (priority, owner.weight == 0)
+        if has_weight_0 and member["health_status"] != "HEALTHY":
+            order = (math.inf, False)  # in an earlier priority, it would make Envoy send traffic to weight 0
+        ranks.add((order, group["priority"]))
         for item in (endpoint, *endpoint.get("additional_addresses", ())):
             address = item["address"]["socket_address"]
             sent.append((address["address"], address["port_value"]))
