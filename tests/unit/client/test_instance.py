@@ -18,8 +18,7 @@ def test_pick_is_proportional_to_weight_within_the_lowest_priority(seed: int) ->
         Instance("default", "web", str(number), ("10.0.0.1",), weight=rng.randrange(4), priority=rng.randrange(3))
         for number in range(rng.randint(1, 8))
     ]
-    weighted = [instance for instance in instances if instance.weight] or instances  # weight 0 is the last resort
-    best = [instance for instance in weighted if instance.priority == min(other.priority for other in weighted)]
+    best = [instance for instance in instances if instance.priority == min(other.priority for other in instances)]
     expected = +Counter({instance: instance.weight for instance in best}) or Counter(best)
     total = expected.total()
     state = ServiceState("web", instances, ServiceSettings(), Position())
