@@ -118,6 +118,7 @@ async def test_restarted_daemon_keeps_the_services_but_not_the_callers(tmp_path)
     async with daemon_in(tmp_path), process_in(tmp_path) as process:
         process.link.send(NAMES)
         await until((tmp_path / "project-names.json").exists)
+        await until((tmp_path / "projects.json").exists)
 
     async with daemon_in(tmp_path) as daemon, process_in(tmp_path) as process:
         assert daemon.link.names == NAMES.without_callers()
