@@ -12,6 +12,7 @@ from types import SimpleNamespace
 from unittest.mock import AsyncMock, patch
 
 import pytest
+from msgspec.structs import replace
 
 from discovery.base import limits
 from discovery.base.reserved_keys.overlay_blocks import OverlayHost, OverlayHosts
@@ -20,7 +21,14 @@ from discovery.base.traffic.calls import HostCalls
 from discovery.containers.model import compose, overlay_files
 from discovery.containers.model.host_roles import HostRoles
 from discovery.containers.model.messages import Answering, Bye, Peers, Status
-from discovery.containers.model.overlay_files import Backend, BalancedService, InstalledNetwork, Membership, Services
+from discovery.containers.model.overlay_files import (
+    Backend,
+    BalancedService,
+    InstalledNetwork,
+    Membership,
+    Milestone,
+    Services,
+)
 from discovery.containers.model.settings import TrackerSettings
 from discovery.containers.network.kernel import changes, control, probes
 from discovery.containers.network.model import ledger
@@ -226,6 +234,42 @@ async def running(host):
     host.start()
     await until(host.address)
     return host
+
+
+@pytest.mark.parametrize("obstacle", ["", "fence", "service addresses", "taken service"])
+async def test_milestone_is_reported_only_with_all_its_rules(running, monkeypatch, obstacle):
+    def refuse(fence):
+        raise OSError("cannot run nft")
+
+    roles, milestone = running.overlay._roles.saved, Milestone("", 7)
+    if obstacle == "fence":
+        monkeypatch.setattr(running.kernel, "set_fence", refuse)
+        monkeypatch.setattr(fences, "plan_fence", lambda *_: fences.Fence(admitted=("02:42:00:00:01:02",)))
+        roles.set(replace(roles.value, boot="another"))  # so that the fence is planned again
+    elif obstacle == "service addresses":
+        running.kernel.service_error = "cannot run nft"
+    elif obstacle:
+        roles.set(roles.value.taking("shop/db"))
+
+    running.set_hosts(OWN)
+    running.daemon.link.send(milestone)
+    await until(lambda: running.overlay._milestone == milestone)
+    await running.full_round()
+
+    assert (running.overlay._installed == milestone) == (not obstacle)
+
+
+@pytest.mark.parametrize(
+    ("with_precautions", "subnets"), [(True, ("10.1.0.0/24", "10.2.0.0/24")), (False, ("10.1.0.0/24",))]
+)
+async def test_boot_fence_can_drop_its_precautions(host, with_precautions, subnets):
+    saved = fences.BootFence({"docker": ("10.1.0.0/24",)}, "first", {"docker": ("10.2.0.0/24",)})
+    host.directory.mkdir(exist_ok=True)
+    StateFile(host.directory / fences.FILE, fences.BootFence()).save(saved)
+
+    fences.close_after_boot(host.directory, "second", with_precautions=with_precautions)
+
+    assert host.kernel.fence.subnets == subnets
 
 
 async def test_address_is_saved_installed_and_reported(running):
