@@ -26,6 +26,7 @@ class Keeper:
 
     Attributes:
         loss: the latest loss since the start, if there was one.
+        is_damaged: the files lack part of the state, so nothing may be acknowledged before :meth:`rewrite`.
     """
 
     def __init__(self, directory: DataDirectory, disk: RealDisk, wal: Wal, snapshots: SnapshotStore) -> None:
@@ -34,11 +35,7 @@ class Keeper:
         self._wal = wal
         self._snapshots = snapshots
         self.loss: FileLoss | None = None
-
-    @property
-    def is_damaged(self) -> bool:
-        """Whether the files lack part of the state, so that nothing may be acknowledged before :meth:`rewrite`."""
-        return self.loss is not None and not self.loss.is_repaired
+        self.is_damaged = False
 
     def write(self, batch: bytes) -> None:
         """Append a batch to the log and sync it. Afterwards, the caller must look at :attr:`is_damaged`.
@@ -84,6 +81,7 @@ class Keeper:
         if damage:
             logger.error("%s; writing the state again from memory", damage)
             self.loss = FileLoss(damage, time.time())
+            self.is_damaged = True
 
     def rewrite(self, snapshot: SaveSnapshot | None) -> None:
         """Write all files again, including the batch that :meth:`write` was last given.
@@ -107,3 +105,4 @@ class Keeper:
             raise DiskFull(f"{self.loss.what}, and the state cannot be written again: {error}") from error
         logger.warning("wrote the state again from memory; keep cleanup jobs out of %s", self._directory.path)
         self.loss = FileLoss(self.loss.what, self.loss.time_s, is_repaired=True)
+        self.is_damaged = False
