@@ -291,7 +291,9 @@ async def heartbeat(call: Call) -> web.StreamResponse:
         raise _not_found(names)
     if result.conflict:
         _, _, instance_id = names
-        raise HolderConflict(f"instance {instance_id} belongs to another process; register under another ID, or stop")
+        raise HolderConflict(
+            f"instance {instance_id} belongs to another process; a heartbeat gets 404 once that is gone"
+        )
     ttl = codec.seconds(result.ttls[0])
     return call.heartbeat_response(Heartbeat(ttl, ttl))
 

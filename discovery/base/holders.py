@@ -89,10 +89,13 @@ class Holders(NamedTuple):
 
         is_moved = has_moved(record.spec, spec)
         rival = next((rival for rival in self.rivals if _is_rival(rival, sender, spec)), None)
-        if rival is not None and (is_moved or sender.source != registrant.source):
-            # The next process on the rival's host may start unready too, and would fail if it needs a lease.
-            return sender.can_wait or self._may_live(rival, now_ms)
-        return sender.can_wait and is_moved and own(record.spec).status == "ready"
+        is_from_elsewhere = sender.source != registrant.source
+        if not sender.can_wait:
+            # It needs a lease, and may be a registrar, or the next process on the rival's host.
+            return rival is not None and is_from_elsewhere and self._may_live(rival, now_ms)
+        if rival is not None:
+            return is_moved or is_from_elsewhere
+        return is_moved and own(record.spec).status == "ready"
 
     def after_note(self, note: NoteRival, now_ms: int) -> tuple[Rival, ...]:
         """Return the rivals after one of them was heard, or has stopped."""

@@ -6,7 +6,9 @@ from discovery.api.schema.responses.rivals import RivalView
 
 CODE: Final = "competing_processes"
 LISTED_MAX: Final = 5
-REMEDY: Final = "stop one of them, or give each its own ID (docs/reference/holders.md)"
+REMEDY: Final = (
+    "stop the one that gets no calls, which is usually the older, or give each its own ID (docs/reference/holders.md)"
+)
 
 
 def describe(rival: RivalView) -> str:

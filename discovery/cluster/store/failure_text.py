@@ -24,6 +24,7 @@ _REWRITES: Final = tuple(
         (r"read it again and decide anew$", "read it again and retry"),
         (r"does not exist \(any more\)", "does not exist or has expired"),
         (r"is held by another lease than", "is held by a lease other than"),
+        (r"register it again to take it over$", "it belongs to another process, so nothing was changed"),
         (r"while instances live$", "while the service has instances"),
         (r"^there is a token (\S+) already: .*", r"token \1 already exists: rotate or revoke it, or use another name"),
         (r"^must be new for another request$", "must be unique for each request"),

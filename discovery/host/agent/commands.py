@@ -76,7 +76,9 @@ def _register(before: Row, command: Register, committed: InstanceRecord | None, 
 
     previous = None if before.entry is None else before.entry.instance
     old = None if previous is None else holds.own(previous.spec)
-    if old is not None and not command.status_given:
+    sender = command.sender
+    starts_afresh = sender is not None and holders.is_restart(previous, command, sender, replaces_status=False)
+    if old is not None and not command.status_given and not starts_afresh:
         spec = replace(spec, status=old.status)
     spec = checked.after_registration(spec, old, asks_for_status=command.status_given)
     copied_lease = 0 if before.copy is None else before.copy.lease
@@ -89,7 +91,6 @@ def _register(before: Row, command: Register, committed: InstanceRecord | None, 
     else:
         record = _new_record(spec, store.revision, command.new_lease)
 
-    sender = command.sender
     if sender is not None:
         record = replace(record, registrant=_registrant(previous, command, sender))
     entry = Entry(record, ttl_ms or 0, probes_host=entries.probes_host(store, spec.host, spec))

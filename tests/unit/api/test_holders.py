@@ -455,6 +455,20 @@ async def test_successor_on_another_host_ends_the_drain(client, registry, kind):
     assert registry.answers() == [f"{NEW}:8080"]
 
 
+@pytest.mark.parametrize("status", ["draining", "not_ready"])
+async def test_successor_without_a_status_does_not_inherit_that_of_a_stopping_process(client, registry, status):
+    old = NativeProcess(client.remote(OLD), OLD)
+    lease = (await old.register()).json["lease"]["id"]
+    await old.client.request("PUT", f"{PATH}/status?lease={lease}", {"status": status})
+    await client.remote(NEW).request("PUT", PATH, {"port": 8080})
+    assert registry.answers() == [f"{NEW}:8080"]
+
+
+async def test_registrar_moves_an_unready_instance_back(client):
+    for address in (OLD, NEW, OLD):
+        await client.remote(THIRD).register(ID, address=address, status="not_ready")
+
+
 async def test_response_says_that_the_instance_is_still_drained(client):
     process = await started(NativeProcess, client, OLD)
     await client.request("PUT", f"{PATH}/holds/drain")

@@ -16,7 +16,7 @@ BUDGETS = {
     "registration": 694,
     "Consul health list": 83,
     "Consul KV put": 407,
-    "Consul TTL update": 540,
+    "Consul TTL update": 542,
     "Consul catalog registration": 930,
     "DNS cache hit": 4,
     "DNS cache miss": 38,

@@ -217,7 +217,10 @@ def resolve_spec(
 
 def _inherit(ctx: ApplyContext, command: Register, spec: Instance, record: InstanceRecord) -> Instance:
     """Return a registered instance with what it keeps of the one that it replaces."""
-    if not command.status_given:
+    sender = holders.sender_of(ctx, command)
+    # The process before may have been stopping, and can no longer remove the instance.
+    has_restarted = sender is not None and is_restart(record, command, sender, replaces_status=False)
+    if not command.status_given and not has_restarted:
         is_takeover = record.spec.mirror is not None and spec.mirror is None  # the source's status no longer applies
         stored = ctx.own(record.spec)
         if stored.status != spec.status and not is_takeover:
