@@ -412,6 +412,14 @@ async def test_running_cluster_corrects_a_backup_without_holders(client, registr
     assert registry.answers() == [f"{NEW}:8080"]
 
 
+async def test_lower_level_restores_no_holder(client, registry):
+    await started(NativeProcess, client, OLD)
+    backup = await back_up(client)
+    registry.level = feature_levels.FLOOR
+    await restore(client, registry, backup, "restore")
+    assert registry.store.instance("default", "web", ID).registrant is None
+
+
 async def test_client_that_changed_its_instance_under_one_lease_registers_again(client, registry):
     lease = (await client.register(ID, port=80)).json["lease"]["id"]
     backup = await back_up(client)

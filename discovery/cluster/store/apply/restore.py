@@ -150,9 +150,8 @@ class ValidatingLoader(Loader):
         _raise_if_invalid(errors)
         if state.record is not None and state.record.spec.type == "external":
             raise CorruptData(f"service {state.name} is external and has instances")
-        if self.level < feature_levels.HOLDERS:  # as the nodes of older releases do
-            row = replace(row, registrant=None)
-        elif row.registrant is not None and len(row.registrant.source) > limits.SOURCE_CHARS_MAX:
+        source = "" if row.registrant is None else row.registrant.source
+        if len(source) > limits.SOURCE_CHARS_MAX and self.level >= feature_levels.HOLDERS:
             raise CorruptData(f"instance {row.spec.id} has an invalid source")
         return super()._intern(row, state)
 
@@ -301,6 +300,8 @@ def switch(ctx: ApplyContext, command: Switch) -> Result:
         restored_holds.keep_active_hosts(tables, fresh, kept_after)
     if ctx.level >= feature_levels.HOLDERS:
         restored_holders.doubt(tables, fresh, ctx.wall_ms)
+    else:
+        restored_holders.forget(fresh)
     fresh.audit = audit.combine(fresh.audit, tables.audit)
     ctx.tables = fresh
     forced = ", forced" if command.force else ""

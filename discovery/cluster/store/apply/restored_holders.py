@@ -28,6 +28,14 @@ def doubt(old: Tables, fresh: Tables, wall_ms: int) -> None:
         fresh.rivals.rebuilt_ms = wall_ms
 
 
+def forget(fresh: Tables) -> None:
+    """Drop the registrants of a backup below feature level 17, where the nodes of older releases do not read them."""
+    for state in fresh.catalog.all_services():
+        for id, restored in state.instances.items():
+            if restored.registrant is not None:
+                state.instances[id] = replace(restored, registrant=None)
+
+
 def doubt_recovered(tables: Tables, wall_ms: int) -> None:
     """Put all instances of a surviving node in doubt. It may have missed the latest registrations."""
     _doubt_instances(Tables(), tables)

@@ -76,7 +76,7 @@ def test_missing_snapshot_stops_the_node():
     for name in disk.list():
         if name.startswith("snapshot"):
             disk.remove(name)
-    with pytest.raises(CorruptData, match=r"no snapshot.*only if this node has not run since"):
+    with pytest.raises(CorruptData, match="no snapshot of the earlier entries"):
         net["a"].start()
 
 
