@@ -205,7 +205,7 @@ def instances(
     if as_json:
         output.print_json(document)
         return
-    reasons = listing.reasons(client, body.instances)
+    reasons = listing.reasons(client, body, is_one_service=target is not None)
     click.echo(_instance_table(body.instances, reasons, _stale_syncs(client, body.instances)))
     if target and not body.instances:
         listing.hint_if_unknown(client, target)

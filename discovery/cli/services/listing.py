@@ -5,7 +5,8 @@ The modules of ``explain`` are imported late, because a list of healthy instance
 
 import contextlib
 import functools
-from collections.abc import Callable, Mapping, Sequence
+import itertools
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from http import HTTPStatus
 from typing import Final
 
@@ -20,7 +21,8 @@ from discovery.client.service_names import Service
 lazy from discovery.api.schema.responses.agents import Agents
 lazy from discovery.api.schema.responses.check_results import CheckResults
 lazy from discovery.api.schema.responses.events import Events
-lazy from discovery.api.schema.responses.instances import InstanceView
+lazy from discovery.api.schema.responses.instances import Instances, InstanceView
+lazy from discovery.api.schema.responses.selection import Selection
 lazy from discovery.api.schema.responses.services import Namespaces
 lazy from discovery.cli.explain import collect, diagnosis, instances
 
@@ -29,6 +31,8 @@ type Filter = Callable[[InstanceView], bool]
 EXPLAINED_SERVICES_MAX: Final = 20
 REASON_CHARS_MAX: Final = 120
 _NAMED_HOSTS_MAX: Final = 10
+_IDS_PER_REQUEST: Final = 20
+_IDLE_RULES: Final = ("split", "priority", "weight")
 UI_STATUSES: Final[Mapping[str, Filter]] = {
     "passing": lambda instance: instance.status == "ready" and not _has_doubt(instance),
     "warning": lambda instance: instance.status == "ready" and _has_doubt(instance),
@@ -106,8 +110,51 @@ def refuse_ambiguous(address: str, instances: Sequence[InstanceView]) -> None:
     )
 
 
-def reasons(client: http.Client, entries: Sequence[InstanceView]) -> dict[str, str]:
-    """Return why instances are not ready, are suspect or have a warning, by their full names. It takes few requests."""
+def reasons(client: http.Client, page: Instances, *, is_one_service: bool) -> dict[str, str]:
+    """Return why instances get no traffic or have a warning, by their full names. It takes few requests."""
+    found = _health_reasons(client, page.instances)
+    ready: dict[Service, list[InstanceView]] = {}
+    for instance in page.instances:
+        if instance.status == "ready":
+            ready.setdefault(Service(instance.namespace, instance.service), []).append(instance)
+    services = [service for service, members in ready.items() if _may_be_idle(members, page, is_one_service)]
+    for service in services[:EXPLAINED_SERVICES_MAX]:
+        for name, reason in _idle_reasons(client, service, ready[service]).items():
+            found[name] = f"{found[name]}; {reason}" if name in found else reason
+    return found
+
+
+def _kind(instance: InstanceView) -> Hashable:
+    """Return all that decides whether a ready instance of a service is idle."""
+    return frozenset(instance.tags), instance.priority, instance.weight > 0
+
+
+def _may_be_idle(members: Sequence[InstanceView], page: Instances, is_one_service: bool) -> bool:
+    """Return whether it is worth asking the server about these ready instances of a service."""
+    if any(instance.weight == 0 for instance in members):
+        return True
+    if not is_one_service:  # such a list has no settings
+        return len(set(map(_kind, members))) > 1
+    return bool(page.settings and (page.settings.split or page.settings.use_priority))
+
+
+def _idle_reasons(client: http.Client, service: Service, members: Sequence[InstanceView]) -> dict[str, str]:
+    """Ask the server about one instance of each kind. The list may lack the instances that keep these idle."""
+    examples = {_kind(instance): instance.id for instance in members}
+    details: dict[str, str] = {}
+    for ids in itertools.batched(examples.values(), _IDS_PER_REQUEST, strict=False):
+        # With an empty locality, the result does not depend on where this command runs.
+        body = decoding.read_optional(
+            client, service.path("selection"), Selection, id=",".join(ids), limit=1, locality=""
+        )
+        if body and body.outcomes:
+            details |= {outcome.id: outcome.detail for outcome in body.outcomes if outcome.rule in _IDLE_RULES}
+    by_kind = {kind: details[id] for kind, id in examples.items() if id in details}
+    return {output.instance_name(each): by_kind[_kind(each)] for each in members if _kind(each) in by_kind}
+
+
+def _health_reasons(client: http.Client, entries: Sequence[InstanceView]) -> dict[str, str]:
+    """Return why instances are not ready, are suspect or have a warning."""
     found = {}
     by_service: dict[Service, list[InstanceView]] = {}
     for instance in entries:

@@ -15,6 +15,7 @@ from discovery.base.traffic.selection import Position
 from discovery.client import AsyncClient
 from discovery.dns.zone import service as dns_service
 from harness.api.mounted import is_mounted
+from harness.cluster.cli import run_cli
 from harness.fakes.dns_case import query_packet
 from harness.fakes.dns_selection import answer_shares
 from tests.unit.api.test_suspects import PASSING, SERVICE, consul, explain, get, numbers
@@ -246,6 +247,14 @@ async def test_warning_gives_no_traffic_to_an_instance_without_a_share(web):
     assert await web.healthy() == set()
     assert await consul(web.client, f"{PASSING}&tag=v2") == {2}
 
+    for name, tags in (("sure", []), ("sure-v2", ["v2"])):
+        query = {"Name": name, "Service": {"Service": "web", "OnlyPassing": True, "Tags": tags}}
+        await web.client.request("POST", "/v1/query", query)
+    assert await web.prepared_query("sure") == set()
+    assert await web.prepared_query("sure-v2") == {2}
+    reports = (await explain(web.client, "sure.query.consul")).instances
+    assert {each.id: each.cause for each in reports} == {"i1": "query_filter", "i2": "no_share"}
+
 
 @pytest.mark.parametrize("path", ["/v1/health/state/any", "/v1/health/checks/web"])
 async def test_checks_of_an_unchanged_service_need_no_new_decision(web, path, monkeypatch):
@@ -293,6 +302,22 @@ async def test_explain_names_the_rule_that_leaves_an_instance_out(web, name):
 
     assert {each.id: each.cause for each in reports} == {"i1": "", "i2": "no_share", "i3": "standby", "i4": "no_weight"}
     assert [each.id for each in reports if each.in_dns] == ["i1"]
+
+
+@pytest.mark.parametrize("arguments", ["web", "", "web i{number}"])
+@pytest.mark.parametrize(
+    ("number", "reason"), [(2, "has no tag with a share"), (3, "is a standby"), (4, "has weight 0")]
+)
+async def test_instances_command_says_why_one_gets_no_traffic(web, arguments, number, reason):
+    web.set_policy(replace(NO_V2, use_priority=True))
+    web.put(instance(1, "v1"), instance(2, "v2"), instance(3, "v1", priority=1), instance(4, "v1", weight=0))
+    line = f"instances {arguments.format(number=number)} --server http://127.0.0.1:{web.client.port}"
+
+    result = await asyncio.to_thread(run_cli, *line.split())
+
+    rows = {row.split()[0]: row for row in result.stdout.splitlines()}
+    assert reason in rows[f"default/web/i{number}"]
+    assert rows.get("default/web/i1", "-").endswith("-")
 
 
 async def test_preview_of_weight_0_has_no_share_of_the_addresses(web):
