@@ -41,9 +41,11 @@ AWAY_MS: Final = 7 * 24 * 3_600_000
 """How long the cluster waits for an edge that is :class:`Away`."""
 LEAVE_NEEDS_UPGRADE: Final = "an edge can leave once all nodes are upgraded; until then, use `discovery members remove`"
 LOST_NAME: Final = (
-    "another host has joined with this edge's name. Empty this host's configuration and data directories, and run "
-    "`discovery join` with another --id (docs/edge.md#short-lived-hosts)"
+    "another host has joined with this edge's name. Run `discovery join` here again with another --id "
+    "(docs/edge.md#short-lived-hosts)"
 )
+AGENT_GONE: Final = "its agent was removed or replaced"
+"""The detail of the event with which a Consul service leaves together with its agent."""
 DUPLICATE_REMEDY: Final = (
     "stop the second one. If it is a copy of a disk, empty its configuration and data directories and run `discovery "
     "join` there (docs/deploy/hosts.md#vm-images). A host that has not joined only needs another --id"

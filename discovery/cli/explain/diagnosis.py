@@ -16,6 +16,7 @@ from discovery.base.access import mesh
 from discovery.base.conditions import OF_CLUSTER, Condition
 from discovery.base.naming import sites
 from discovery.base.reserved_keys import catalog_names
+from discovery.base.reserved_keys.agents import AGENT_GONE
 from discovery.base.text import brief
 from discovery.base.traffic.projects import PROJECT
 from discovery.cli.explain import (
@@ -490,6 +491,12 @@ def _no_instances(facts: Facts, guess: str) -> Finding:
         "container_died": ("was removed when its container stopped", "Start the container."),
         "revoked": ("lost its lease", f"Register it again: {register}"),
     }.get(event.kind, deregistration)
+    if event.kind == "check_failed" and event.detail == AGENT_GONE:
+        reason = "was removed when its agent left the cluster or was replaced"
+        remedy = (
+            "If that edge has only stopped, start it, and it registers its services again. "
+            "Otherwise register the service at an agent that runs."
+        )
     if is_in_project and (event.kind == "expired" or event.planned is not False):
         remedy = start
     message = f"The service {target.path} has no instances. The last one, {event.id}, {reason} at {event.time}."
@@ -595,6 +602,8 @@ def _about_instances(facts: Facts, reports: list[InstanceReport], resolves: bool
             remedy = f"Remedy: {copies.ways_out(*names, has_active_copy=instances.has_active(facts))}."
         elif kinds := [kind for kind in instance.holds or () if kind != "weight"]:
             remedy = "Run: " + " && ".join(holds.end_command(kind, instance) for kind in kinds)
+        elif cause in ("draining", "maintenance") and instance.status_reported:
+            remedy = f"No command ends this, because {holds.SET_BY_CLIENT}."
         elif cause == "not_ready" and instances.is_tracked(instance):
             remedy = "On a container's host, docker inspect or podman inspect shows why its HEALTHCHECK fails, and "
             remedy += f"{_LOG} why a check label does."

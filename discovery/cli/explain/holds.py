@@ -15,6 +15,10 @@ _COMMANDS: Final = {
     "host_maintenance": "discovery maintenance off --host {host}",
     "weight": "discovery weight reset {namespace}/{service}/{id}",
 }
+SET_BY_CLIENT: Final = (
+    "its own client has set this status: let it set the status ready, "
+    "or register as a new process (docs/guides/http.md)"
+)
 
 
 def end_command(kind: str, instance: InstanceView | InstanceHolds) -> str:

@@ -19,7 +19,7 @@ from discovery.base.traffic.holds import STATUS_OF
 from discovery.base.validation import number_rules
 from discovery.cli.common import callers, decoding, options, output, targets
 from discovery.cli.common.command import Command, Group, is_given
-from discovery.cli.explain.holds import describe, end_command
+from discovery.cli.explain.holds import SET_BY_CLIENT, describe, end_command
 from discovery.cli.services import listing, weight_effect
 from discovery.client import http
 from discovery.client.service_names import Service
@@ -169,8 +169,19 @@ def weight() -> None:
     """Override the weight of instances, or end that."""
 
 
+def _parse_weight(text: str) -> int:
+    try:
+        number = int(text)
+    except ValueError:
+        example = "discovery weight set 0 web web-0"
+        raise ValueError(f"{text!r} is not a whole number; the weight comes first, as in `{example}`") from None
+    if not 0 <= number <= number_rules.UINT16_MAX:
+        raise ValueError(f"must be from 0 to {number_rules.UINT16_MAX}")
+    return number
+
+
 @weight.command("set")
-@click.argument("new_weight", metavar="WEIGHT", type=click.IntRange(0, number_rules.UINT16_MAX))
+@click.argument("new_weight", metavar="WEIGHT", type=_parse_weight)
 @selection_options
 def set_weight(**selection: Any) -> None:
     """Give instances a weight until `weight reset`.
@@ -444,7 +455,7 @@ def _obstacle(instance: InstanceView, kind: HoldKind) -> str:
     if kind == "weight" or status not in _ENDED_BY:
         return ""
     if instance.status_reported:
-        return "its own client has set this status"
+        return SET_BY_CLIENT
     if status != STATUS_OF[kind] or kind in ("host_drain", "host_maintenance"):
         return f"end it with `{_ENDED_BY[status]} {output.instance_name(instance)}`"
     if status == "maintenance" and not instance.lease:

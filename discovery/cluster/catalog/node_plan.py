@@ -1,7 +1,5 @@
 """Plan the registration and removal of catalog nodes and agents. No I/O."""
 
-from typing import Final
-
 from msgspec.structs import replace
 
 from discovery.base.command import DeregisterReason
@@ -21,8 +19,6 @@ from discovery.cluster.catalog.fields import reject
 from discovery.cluster.catalog.instance_plan import NODE_SERVICES_PER_PLAN
 from discovery.cluster.catalog.plan import BatchPlan, PlannedCatalog
 from discovery.cluster.catalog.planner import CatalogPlan
-
-AGENT_GONE: Final = "its agent was removed or replaced"
 
 # Catalog nodes
 
@@ -69,7 +65,7 @@ def _remove_services(catalog: CatalogPlan, node: str, *, only_local: bool = Fals
     catalog.plan.keys(catalog_names.service_ids_prefix(node))  # guards against a concurrent registration on this node
     records = (record for record in catalog.planned.services_of(node) if record.local or not only_local)
     # The agent may yet return with its record, so its services must not count as deregistered.
-    cause: tuple[DeregisterReason, str] = ("check_failed", AGENT_GONE) if only_local else ("deregistered", "")
+    cause: tuple[DeregisterReason, str] = ("check_failed", agents.AGENT_GONE) if only_local else ("deregistered", "")
     return all(
         catalog.instances.has_capacity() and service_plan.drop_service(catalog, record, *cause, planned)
         for record in records

@@ -388,6 +388,20 @@ def test_failed_command_is_told_from_a_planned_stop(planned, cause, remedy):
     assert finding.remedy.startswith(remedy)
 
 
+def test_service_that_left_with_its_agent_has_failed_no_check():
+    removal = event("check_failed", detail="its agent was removed or replaced")
+    [finding] = diagnose(facts_of(events=[removal])).findings
+    assert "its agent left the cluster" in finding.message
+    assert "start it" in finding.remedy
+
+
+@pytest.mark.parametrize("status", ["draining", "maintenance"])
+def test_only_the_client_ends_a_status_that_it_has_set(status):
+    [finding] = diagnose(facts_of(instance(status=status, status_reported=True))).findings
+    assert "Run:" not in finding.remedy
+    assert "set the status ready" in finding.remedy
+
+
 def test_crash_loop_is_reported_while_the_name_resolves():
     crash = event("container_died", time="2026-01-01T00:00:00Z", detail="exit 1", planned=False)
     [finding] = diagnose(facts_of(instance(), events=[crash], crashes=8)).findings

@@ -213,3 +213,19 @@ async def test_long_list_of_services_is_cut_short(api, registry):
 
     assert sum("blog/app" in line for line in lines) == 10
     assert lines[-2].endswith("default/s14 and 2 more")
+
+
+async def test_undrain_says_what_ends_a_drain_by_the_client(api):
+    path = "/api/v1/namespaces/default/services/app/instances/a"
+    lease = (await api.request("PUT", path, {"address": "10.0.0.9", "ttl": 60})).json["lease"]["id"]
+    await api.request("PUT", f"{path}/status?lease={lease}", {"status": "draining"})
+
+    assert "set the status ready" in (await run(api, "undrain app a")).stdout
+    assert "set the status ready" in (await run(api, "explain app --skip-resolver", code=None)).stdout
+
+    response = await api.request("PUT", f"{path}/status?lease={lease}", {"status": "ready"})
+    assert response.json["status"] == "ready"
+
+
+async def test_weight_after_the_service_gets_the_right_order(api):
+    assert "the weight comes first" in (await run(api, "weight set web w1 0", code=2)).stderr
