@@ -5,10 +5,12 @@ import os
 import signal
 from contextlib import closing
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
 from discovery.base.access import host_tokens
+from discovery.cli.setup import runners
 from discovery.cluster.catalog.failed_agents import EPHEMERAL_REAP_AFTER_S
 from harness.cluster.cli import run_cli
 from harness.cluster.installations import EdgeHost, Host
@@ -119,6 +121,40 @@ def test_next_machine_takes_the_name_of_an_ephemeral_edge_that_has_left(secured:
     run_cli("members", "remove", "reused")
     for edge in (original, fresh):
         edge.close()
+
+
+def test_edge_that_has_lost_its_name_joins_with_another(secured: SecuredCluster, machine: Path) -> None:
+    def join_as(id: str, code: int) -> str:
+        def restart(_: object) -> None:
+            edge.terminate()
+            edge.start()
+
+        arguments = [*secured.join_edge, "--ephemeral", *edge.set_up_flags(), "--id", id, "--wait", "20"]
+        with patch.object(runners.Detached, "restart", restart):  # the daemon stays a child of this process
+            return run_cli(*arguments, env={"DISCOVERY_PROFILE": str(edge.profile)}, code=code).stderr
+
+    edge = secured.join("--ephemeral", id="lost")
+    add_consul_service(secured, edge, "moved")
+    assert "`discovery members remove lost`" in join_as("found", code=1)
+    edge.terminate()
+    assert "left the cluster" in run_cli("explain", "moved", "--skip-resolver", code=1).stdout
+    successor = secured.join("--ephemeral", id="lost", folder=machine)
+    edge.start()
+    eventually(lambda: "--id" in run_cli("status", env={"DISCOVERY_PROFILE": str(edge.profile)}, code=None).stdout)
+    config = (edge.home / "discovery.toml").read_text()
+    join_as("n1", code=1)
+    assert (edge.home / "discovery.toml").read_text() == config
+
+    notes = join_as("found", code=0)
+
+    assert agents(secured)["found"] == "alive"
+    assert agents(secured)["lost"] == "alive"
+    assert "register them again" in notes
+    add_consul_service(secured, edge, "renamed")
+    assert resolves(secured, "renamed")
+    for name, host in (("found", edge), ("lost", successor)):
+        run_cli("members", "remove", name)
+        host.close()
 
 
 def test_edge_leaves_through_the_consul_api(secured: SecuredCluster, machine: Path) -> None:

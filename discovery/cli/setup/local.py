@@ -39,7 +39,7 @@ def set_options(layout: Layout, values: Mapping[str, str | bool | list[str]]) ->
     before = text = user_files.read_text(layout.config)
     try:
         for name, value in values.items():
-            table, key = name.split(".")
+            table, _, key = name.rpartition(".")
             text = toml_edit.put(text, table, key, value)
     except ValueError as error:
         raise SetupError(f"{layout.config}: {error}", "add that line yourself, then run this command again") from error

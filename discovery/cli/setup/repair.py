@@ -1,8 +1,8 @@
 """The repair of a host by a repeated ``discovery join``.
 
-An edge gets the current nodes and a new token. A removed node gets the credentials of the rotations that it missed;
-only the join token gives access to them. The files are valid after each write, so a repeated command finishes an
-interrupted one.
+An edge gets the current nodes, a new token, and another name if it asks for one. A removed node gets the credentials of
+the rotations that it missed; only the join token gives access to them. The files are valid after each write, so a
+repeated command finishes an interrupted one.
 """
 
 import contextlib
@@ -10,6 +10,8 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
+
+import msgspec
 
 from discovery.api.schema.responses import cluster as cluster_status
 from discovery.api.schema.responses.whoami import Whoami
@@ -56,9 +58,28 @@ def repair_edge(daemon: LocalDaemon, token: JoinToken, ca: str, progress: Progre
     rewrite(daemon.token_file, cluster.token + "\n")
     follow = remote.to_follow(token, server, cluster)
     if not follow or any(url in follow or _is_ready(url, ca) for url in daemon.config.edge.follow):
-        return daemon
+        return daemon.updated()  # an interrupted command may have changed its name
     set_options(daemon.layout, {"edge.follow": follow[: limits.EDGE_NODES_MAX]})
     return daemon.restarted()
+
+
+def rename_edge(daemon: LocalDaemon, token: JoinToken, ca: str, id: str, *, replace: bool) -> LocalDaemon:
+    """Enroll a running edge under another name, and restart it. The nodes must refuse the token that it has."""
+    own = msgspec.structs.replace(token, secret=user_files.read_token(daemon.token_file))
+    if rules_of(own, ca) is not None:
+        hint = f"omit --id, or first run `discovery members remove {daemon.config.id}` on a node"
+        raise SetupError("this host is already set up with another --id", hint)
+    _check_keeps_containers(daemon, token)
+    nodes = remote.Remote(token, ca)
+    _check_would_follow(daemon, nodes)
+    cluster = nodes.enroll_edge(id, replace=replace)  # first, so that a refusal changes nothing
+
+    (daemon.layout.data_dir / agent.ID_FILE).unlink(missing_ok=True)  # the cluster may know it under the old name
+    set_options(daemon.layout, {"id": id})
+    daemon = daemon.restarted()
+    rewrite(daemon.token_file, cluster.token + "\n")  # last, so that the old name never uses it
+    output.note(f"note: {id} has dropped the services that clients registered under its old name; register them again")
+    return daemon
 
 
 def _check_would_follow(daemon: LocalDaemon, nodes: remote.Remote) -> None:

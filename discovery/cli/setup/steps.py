@@ -177,17 +177,27 @@ def _try_to_add(host: HostIdentity, node: remote.Remote) -> None:
 
 def _resume_join(options: Options, token: JoinToken, progress: Progress) -> tuple[LocalDaemon, str]:
     """Return the running daemon of an earlier run, and the CA that the token pins."""
-    daemon = _resume(options, is_edge=token.role == "edge")
+    is_edge = token.role == "edge"
+    daemon = _resume(dataclasses.replace(options, id=None) if is_edge else options, is_edge)
+    new_id = options.id if options.id != daemon.config.id else None
     ca_file = daemon.layout.client_ca if daemon.is_edge else daemon.config.tls.ca  # clients may trust other clusters
     trusted = join_token.certificates(user_files.read_pem(ca_file))
     pinned = next((pem for pem in trusted if join_token.fingerprint(pem) == token.fingerprint), None)
     if daemon.is_edge:
-        pinned = pinned or daemon.trust_again(token) or repair.readmit_edge(daemon, token, replace=options.replace)
+        pinned = pinned or daemon.trust_again(token)
+        if pinned is None and new_id is None:
+            pinned = repair.readmit_edge(daemon, token, replace=options.replace)
     else:
         pinned = pinned or repair.recognize_cluster(daemon, token)
     if pinned is None:
         raise SetupError("this host belongs to another cluster than the join token", start_over(daemon.layout))
+    if new_id is not None:
+        _check_id(new_id)
+        if daemon.config.containers.overlay:  # the addresses of its containers belong to its name
+            raise SetupError("an edge with the container network cannot get another --id", start_over(daemon.layout))
     _start(daemon, progress)
+    if new_id is not None:
+        daemon = repair.rename_edge(daemon, token, pinned, new_id, replace=options.replace)
     if daemon.is_edge:
         daemon = repair.repair_edge(daemon, token, pinned, progress, replace=options.replace)
         if options.ephemeral and not daemon.config.edge.ephemeral:
@@ -227,11 +237,15 @@ def _add_containers(daemon: LocalDaemon, options: Options, permit: tuple[JoinTok
     return options
 
 
-def _choose_host(options: Options, address: str | None) -> HostIdentity:
-    id = options.id or this_host.label(socket.gethostname())
+def _check_id(id: str) -> None:
     if not model.is_label(id) or id == "localhost":
         rule = "a unique name of at most 63 letters, digits and hyphens"
         raise SetupError(f"cannot use {id!r} as this host's id", f"pass --id with {rule}")
+
+
+def _choose_host(options: Options, address: str | None) -> HostIdentity:
+    id = options.id or this_host.label(socket.gethostname())
+    _check_id(id)
     if address is None:
         raise SetupError("cannot choose an address, because this host has no default route", "pass --address")
     ports = (options.http_port or 8500, options.dns_port or 8600, options.raft_port or 8300)

@@ -43,9 +43,9 @@ def _map_array(array: MutableSequence[Any], key: Key, change: Change) -> None:
 
 
 def put(text: str, table: str, key: str, value: str | bool | list[str]) -> str:
-    """Set a value in a top-level table. Raises ValueError."""
+    """Set a value in a top-level table, or outside the tables if ``table`` is empty. Raises ValueError."""
     document = tomlkit.parse(text)
-    values = document.setdefault(table, tomlkit.table())
+    values = document.setdefault(table, tomlkit.table()) if table else document
     if not isinstance(values, MutableMapping):
         raise ValueError(f"cannot set {key}, because {table} is not a table")
     if values.get(key) != value:

@@ -55,8 +55,9 @@ _DRIFT_MAX: Final = 0.001  # how much slower than this host's clock the node's m
 _CERTIFICATE_DATES: Final = re.compile("certificate (is not yet valid|has expired)")
 _REFUSED_TOKEN: Final = Condition(
     "token",
-    "has a token that the nodes refuse: it was revoked, or has expired",
-    "run `discovery tokens join --edge` on a node, and the printed command on this edge's host",
+    "has a token that the nodes refuse: it was revoked or has expired, or another host has joined with its name",
+    "run `discovery tokens join --edge` on a node, and the printed command on this edge's host; "
+    "if another host has its name, add `--id NEW_NAME`",
 )
 _OLD_CLUSTER: Final = Condition(
     "old_cluster", f"refuses a cluster that is older than {feature_levels.FLOOR_RELEASE}", feature_levels.REMEDY
