@@ -37,6 +37,12 @@ def move_directory(data):
     data.rename(data.with_name("moved"))
 
 
+def delete_all_but_the_lock(data):
+    for file in list(data.rglob("*")):
+        if file.is_file() and file.name != "lock":
+            file.unlink(missing_ok=True)
+
+
 def test_only_node_keeps_every_acknowledged_write_through_each_loss(tmp_path):
     with secured_cluster(tmp_path) as cluster:
         node = cluster.node
@@ -46,6 +52,12 @@ def test_only_node_keeps_every_acknowledged_write_through_each_loss(tmp_path):
             lose(node.data)
             run_cli("kv", "put", lose.__name__, "kept")
             assert b"kept" in segments(node)[-1].read_bytes(), lose.__name__
+        credentials = {file: file.read_bytes() for file in [*node.data.glob("tls/*"), node.data / "operator-token"]}
+        for lose in (delete_all_but_the_lock, lambda data: (data / "tls/ca-key.pem").unlink()):
+            lose(node.data)
+            eventually(lambda: all(map(Path.exists, credentials)), what="the keys and certificates")
+            run_cli("kv", "put", "after", "1")
+            assert {file: file.read_bytes() for file in credentials} == credentials
         status = run_cli("status").stdout
         assert "wrote its state again from memory" in status
         assert "cleanup jobs" in status

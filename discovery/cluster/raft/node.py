@@ -36,6 +36,7 @@ from discovery.cluster.raft.protocol.configuration import Change, Configuration
 from discovery.cluster.raft.protocol.status import FileLoss
 from discovery.cluster.raft.protocol.types import Machine, RaftSettings, RaftStatus
 from discovery.cluster.raft.storage.data_dir import DataDirectory
+from discovery.cluster.raft.storage.held_files import HeldFiles
 from discovery.cluster.raft.storage.keeper import Keeper
 from discovery.cluster.raft.storage.snapshots import SnapshotStore
 from discovery.cluster.raft.storage.wal import Wal
@@ -57,7 +58,7 @@ class RaftConfig(msgspec.Struct, frozen=True):
         version: the program version announced to peers.
         level: the highest feature level that this node supports.
         segment_bytes, retained_bytes: log sizes, see :meth:`.storage.wal.Wal.open`.
-        held_files: glob patterns of the other files that the node puts back if its directory is deleted.
+        held_files: the other files that the node puts back if they are deleted.
     """
 
     node: str
@@ -74,7 +75,7 @@ class RaftConfig(msgspec.Struct, frozen=True):
     segment_bytes: int = limits.WAL_SEGMENT_BYTES
     retained_bytes: int = limits.LOG_RETAINED_BYTES
     external_url: str = ""
-    held_files: tuple[str, ...] = ()
+    held_files: HeldFiles | None = None
 
 
 _NO_HOOKS: Final = MemberHooks()

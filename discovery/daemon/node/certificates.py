@@ -21,7 +21,7 @@ from discovery.cluster.feed.frames import Sample
 from discovery.cluster.lease.leadership import Leadership
 from discovery.cluster.lease.pause import PAUSE_S_MAX, CertificatePause
 from discovery.cluster.raft.transport.pool import Transport
-from discovery.daemon.node.keyrings import CaKeyring, Keyring, SecretKeyring
+from discovery.daemon.node.keyrings import CaKeyring, Delete, Keyring, SecretKeyring, unlink
 from discovery.security.identity import read_former
 
 logger: Final = logging.getLogger(__name__)
@@ -43,10 +43,10 @@ class Certificates:
         ConfigError: the cluster secret or the state of a rotation is unreadable.
     """
 
-    def __init__(self, config: Config, leadership: Leadership) -> None:
+    def __init__(self, config: Config, leadership: Leadership, delete: Delete = unlink) -> None:
         tls = config.tls
         paths = tuple(dict.fromkeys(filter(None, (tls.cert, config.http.cert))))
-        self._ca, self._secret = CaKeyring(config), SecretKeyring(config)
+        self._ca, self._secret = CaKeyring(config, delete), SecretKeyring(config, delete)
         self.keyrings: Mapping[Credential, Keyring] = {"ca": self._ca, "secret": self._secret}
         try:
             self.secrets = self._secret.secrets()

@@ -35,8 +35,15 @@ Material = tuple[bytes, ...]
 """A new credential: the key or secret, followed by any certificates."""
 Writes = tuple[tuple[str, bytes], ...]
 """Paths with their new contents, in the order of writing."""
+Delete = Callable[[Path], None]
+"""Deletes a file, so that the node does not put it back."""
 
 _decode_result: Final = msgspec.msgpack.Decoder(list[bytes] | str).decode
+
+
+def unlink(path: Path) -> None:
+    """The :data:`Delete` for files that no node holds."""
+    path.unlink(missing_ok=True)
 
 
 def compute(name: str, *arguments: bytes) -> list[bytes]:
@@ -70,8 +77,9 @@ class Keyring(abc.ABC):
 
     credential: ClassVar[Credential]
 
-    def __init__(self, config: Config) -> None:
+    def __init__(self, config: Config, delete: Delete = unlink) -> None:
         self._config = config
+        self._delete = delete
         self._directory = Path(config.data_dir, "tls")
         self._path = self._directory / f"rotation-{self.credential}.json"
         self.journal: Journal | None = None
@@ -127,7 +135,7 @@ class Keyring(abc.ABC):
     def finish(self) -> str:
         """Forget the rotation, and return a note for the operator or an empty string."""
         with self._file_access():
-            self._path.unlink(missing_ok=True)
+            self._delete(self._path)
         self.journal = None
         return ""
 
@@ -157,12 +165,12 @@ class CaKeyring(Keyring):
 
     credential = "ca"
 
-    def __init__(self, config: Config) -> None:
+    def __init__(self, config: Config, delete: Delete = unlink) -> None:
         self.renewer: Renewer | None = None
         self.former = ""
         self.clock: Callable[[], float] = time.time
         self._former_path = Path(config.data_dir, "tls", "former-ca.pem")
-        super().__init__(config)
+        super().__init__(config, delete)
 
     def write_pending(self) -> None:
         super().write_pending()

@@ -39,6 +39,7 @@ from discovery.cluster.raft.admin import MemberHooks
 from discovery.cluster.raft.core.syncobj_patch import verify_source
 from discovery.cluster.raft.node import Raft, RaftConfig
 from discovery.cluster.raft.storage import data_dir
+from discovery.cluster.raft.storage.held_files import HeldFiles
 from discovery.cluster.registry.handovers import HandoverKeeper
 from discovery.cluster.registry.service import Registry
 from discovery.containers.network.daemon.address_allocator import AddressAllocator
@@ -47,7 +48,7 @@ from discovery.daemon.frontend.control import Control, run_supervised, when_unlo
 from discovery.daemon.frontend.own_host import OwnHost
 from discovery.daemon.frontend.servers import Frontend
 from discovery.daemon.frontend.vitals import Vitals
-from discovery.daemon.node import damage, live_recovery, self_registration
+from discovery.daemon.node import credential_files, damage, live_recovery, self_registration
 from discovery.daemon.node.agent import REGISTERING, NodeAgent
 from discovery.daemon.node.backups import Backups
 from discovery.daemon.node.bootstrap import Bootstrap
@@ -71,7 +72,6 @@ logger: Final = logging.getLogger("discovery.node")
 
 READY_POLL_S: Final = 0.02
 HTTPS_PORT: Final = 443
-_HELD_FILES: Final = ("tls/*", "operator-token", "agent-id", "external-urls")  # nothing else would write them again
 
 
 class Node:
@@ -100,9 +100,10 @@ class Node:
         if self._mounted.updates is not None:
             dns_settings = msgspec.convert(settings.dns, DnsSettings)
             self._hub.on_update = self._mounted.updates(registry, config.zone, dns_settings).submit
-        self._certificates = Certificates(config, registry.lead)
+        held_files = credential_files.hold(config)
+        self._certificates = Certificates(config, registry.lead, held_files.delete)
         self._member_reaper = MemberReaper(registry)
-        self._raft = self._open_raft(_raft_config(settings, self._certificates))
+        self._raft = self._open_raft(_raft_config(settings, self._certificates, held_files))
         registry.attach(self._raft)  # each needs the other: Raft applies commands to it, and it proposes them
         self._bootstrap = Bootstrap(registry, self._raft, Path(config.data_dir), config.restore)
         self._backups = Backups(registry, config)
@@ -332,7 +333,7 @@ def check_compatibility(config: Config) -> None:
         raise ConfigError(refusal("a member of this cluster (see `discovery members`)"))
 
 
-def _raft_config(settings: NodeSettings, certificates: Certificates) -> RaftConfig:
+def _raft_config(settings: NodeSettings, certificates: Certificates, held_files: HeldFiles) -> RaftConfig:
     config = settings.config
     return RaftConfig(
         node=config.id,
@@ -345,7 +346,7 @@ def _raft_config(settings: NodeSettings, certificates: Certificates) -> RaftConf
         secret=certificates.secret(),
         keeper=certificates.peer,
         version=discovery.__version__,
-        held_files=_HELD_FILES,
+        held_files=held_files,
     )
 
 

@@ -8,7 +8,6 @@ id but another incarnation does not vote or count, because it has lost its votes
 import contextlib
 import fcntl
 import os
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
@@ -41,12 +40,12 @@ class DataDirectory:
     """
 
     def __init__(
-        self, path: Path, held: Sequence[str] = (), mutex: contextlib.AbstractContextManager[object] | None = None
+        self, path: Path, held: HeldFiles | None = None, mutex: contextlib.AbstractContextManager[object] | None = None
     ) -> None:
         """Lock ``path``, creating it if necessary.
 
         Args:
-            held: glob patterns of the other files that :meth:`restore` puts back.
+            held: the other files that :meth:`restore` puts back.
             mutex: a reentrant lock, if one thread checks the identity while another may store it.
 
         Raises:
@@ -54,7 +53,7 @@ class DataDirectory:
             ConfigError: the directory cannot be created or written.
         """
         self.path = path
-        self._held = HeldFiles(path, held)
+        self._held = held or HeldFiles(path)
         self._identity: Identity | None = None  # as on the disk
         self._identity_bytes: int | None = None
         self._storing = mutex or contextlib.nullcontext()
@@ -106,14 +105,13 @@ class DataDirectory:
             self._identity, self._identity_bytes = identity, len(data)
 
     def damage(self) -> str:
-        """Say what another program has done to the identity or the lock; "" if they are intact (blocking)."""
+        """Say what another program has done to the identity, the lock or a held file; "" if nothing (blocking)."""
         with self._storing:
             if damage := self._disk.damage(IDENTITY_FILE, self._identity_bytes):
                 return damage
         if not self._has_lock():
             return f"{self.path / _LOCK_FILE} was deleted"
-        self._held.refresh()
-        return ""
+        return self._held.damage()
 
     def restore(self) -> None:
         """Put back the directory, its lock, the held files and the identity (blocking).
@@ -128,9 +126,8 @@ class DataDirectory:
             if self._is_foreign(self._identity):
                 raise FileExistsError(f"{self.path} now holds the data of another node")
             if not self._has_lock():
-                # The daemon itself also deletes held files, so only a loss of the whole directory brings them back.
-                self._held.restore()
                 self._lock_again()
+            self._held.restore()
             self.store(self._identity)
 
     def _is_foreign(self, own: Identity) -> bool:
