@@ -29,7 +29,7 @@ from discovery.dns.zone import build
 from discovery.dns.zone.instance import PublishedInstance
 from discovery.dns.zone.plan import MERGED_MAX, AnswerPlan, Group, Part
 from discovery.dns.zone.rotation import RoundRobin
-from discovery.dns.zone.tag_index import CRITERIA_MAX, PASSING_TAG, TagFilter, TagSets, is_passing
+from discovery.dns.zone.tag_index import CRITERIA_MAX, PASSING_TAG, TagFilter, TagSets
 
 Ports = tuple[bytes, bytes] | Literal["any", "named"] | None
 """The ports that a candidate needs: a protocol and port name, any port, any named port, or none."""
@@ -62,7 +62,6 @@ class _CellKey(msgspec.Struct, frozen=True, gc=False, cache_hash=True):
         weight: 1 unless the policy uses weights.
         v4, v6: the number of its addresses of that family.
         ports: its named ports, or ``None`` if it has no port at all.
-        is_passing: true for all instances unless the server has ``only_passing``.
     """
 
     profile: Profile
@@ -72,7 +71,6 @@ class _CellKey(msgspec.Struct, frozen=True, gc=False, cache_hash=True):
     v4: int
     v6: int
     ports: frozenset[tuple[bytes, bytes]] | None
-    is_passing: bool
 
     def has(self, ports: Ports) -> bool:
         """Return whether the instances have the ports."""
@@ -96,10 +94,9 @@ def _port_names(ports: tuple[tuple[bytes, bytes, int], ...]) -> frozenset[tuple[
 class _CellKeys(dict[PublishedInstance, _CellKey]):
     """The cell of each instance, computed on first use."""
 
-    __slots__ = ("marks_passing", "policy", "position")
+    __slots__ = ("policy", "position")
 
-    def __init__(self, policy: Policy | None, position: Position, marks_passing: bool) -> None:
-        self.marks_passing = marks_passing
+    def __init__(self, policy: Policy | None, position: Position) -> None:
         self.policy, self.position = policy, position
 
     def __missing__(self, instance: PublishedInstance) -> _CellKey:
@@ -113,7 +110,6 @@ class _CellKeys(dict[PublishedInstance, _CellKey]):
             v4,
             len(addresses) - v4,
             _port_names(instance.ports) if spec.ports else None,
-            not self.marks_passing or is_passing(instance),
         )
         return key
 
@@ -232,7 +228,6 @@ class Pool:
 
     Args:
         by_tag: see :func:`selection.idle`.
-        only_passing: the instances that do not pass are in no answer, but still keep others idle.
 
     Attributes:
         bytes: its estimated memory.
@@ -245,7 +240,6 @@ class Pool:
         "_context",
         "_filter",
         "_ladders",
-        "_only_passing",
         "_plan_bytes",
         "_plans",
         "_ports",
@@ -255,11 +249,8 @@ class Pool:
         "suspect_cells",
     )
 
-    def __init__(
-        self, context: _Context, key_bytes: int = 0, *, by_tag: bool = False, only_passing: bool = False
-    ) -> None:
+    def __init__(self, context: _Context, key_bytes: int = 0, *, by_tag: bool = False) -> None:
         self._by_tag = by_tag
-        self._only_passing = only_passing
         self._context = context
         self._cells: dict[_CellKey, _Cell] = {}
         self._ladders: _Ladders | None = None  # once it has had many cells
@@ -274,10 +265,6 @@ class Pool:
 
     def __bool__(self) -> bool:
         return bool(self._cells)
-
-    def has_answer(self) -> bool:
-        """Return whether any of its instances can answer a name without a port."""
-        return not self._only_passing or bool(self._select(None))
 
     def can_be_sampled(self) -> bool:
         """Return whether it suits :meth:`grow_from`."""
@@ -419,9 +406,6 @@ class Pool:
 
     def _decide(self, ports: Ports, min_healthy_ppm: int) -> _Selected:
         candidates = [key for key in self._eligible() if key.has(ports)]
-        if self._only_passing:
-            idle = selection.idle({key.profile for key in candidates}, by_tag=self._by_tag)
-            candidates = [key for key in candidates if key.is_passing and key.profile not in idle]
         counts = self._counts(candidates)
         keys = self._context.keys
         decide = _cached_groups if len(counts) <= _CACHED_PROFILES_MAX else _groups
@@ -585,7 +569,7 @@ class Selector:
     ) -> None:
         self._marks_passing = marks_passing
         self._instances = instances
-        self._context = _Context(_CellKeys(policy, position, marks_passing), count_max, turns, charge)
+        self._context = _Context(_CellKeys(policy, position), count_max, turns, charge)
         self._untagged: Pool | None = None
         self._build = build.DONE  # of that pool
         self._tagged: dict[TagReadings, Pool] = {}  # the least recently used first
@@ -611,10 +595,7 @@ class Selector:
         is_new = pool is None
         if pool is None:
             key_bytes = sum(map(len, readings)) * _TAG_BYTES
-            empty = partial(
-                Pool, self._context, key_bytes, by_tag=tags != (PASSING_TAG,), only_passing=PASSING_TAG in tags
-            )
-            pool = self._new_pool(tag_sets.of_readings(readings), empty)
+            pool = self._new_pool(tag_sets.of_readings(readings), key_bytes, by_tag=tags != (PASSING_TAG,))
         size = pool.bytes
         pool.grow()
         if is_new or pool.bytes > size:
@@ -624,16 +605,16 @@ class Selector:
             self._stepped_build.require()
         return pool or None
 
-    def _new_pool(self, tags: TagFilter, empty: Callable[[], Pool]) -> Pool:
+    def _new_pool(self, tags: TagFilter, key_bytes: int, *, by_tag: bool) -> Pool:
         if tags.candidates() <= CANDIDATES_PER_LOOKUP:
-            pool = empty()
+            pool = Pool(self._context, key_bytes, by_tag=by_tag)
             pool.extend(tags.all_matches())
         elif (everyone := self._everyone()).can_be_sampled():
-            pool = empty()
+            pool = Pool(self._context, key_bytes, by_tag=by_tag)
             pool.grow_from(everyone, tags)
         else:
             self._stepped_build.require()  # one at a time
-            pool = self._stepped = empty()
+            pool = self._stepped = Pool(self._context, key_bytes, by_tag=by_tag)
             self._stepped_build = build.start(tags.all_candidates(), lambda some: pool.extend(tags.matches(some)))
         return pool
 

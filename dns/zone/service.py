@@ -39,7 +39,7 @@ from discovery.dns.zone.priority import PriorityRoundRobin
 from discovery.dns.zone.resident import ResidentRoster
 from discovery.dns.zone.selector import Selector
 from discovery.dns.zone.settings import DnsSettings
-from discovery.dns.zone.tag_index import PASSING, Criteria, InstanceGroup, TagIndex
+from discovery.dns.zone.tag_index import Criteria, InstanceGroup, TagIndex
 
 ServiceType = tuple[bytes, bytes]
 """A DNS-SD service type: protocol and port name (RFC 6763 section 7)."""
@@ -234,10 +234,7 @@ class ServiceRoster:
         group = self.index().matching(criteria)
         if group is None or not self.leaves_out(policy):
             return group
-        ready = group
-        if PASSING in criteria.required:  # an instance with a warning keeps others idle too
-            ready = self.index().matching(criteria._replace(required=criteria.required - {PASSING})) or group
-        if idle := ready.idle_profiles(policy, by_tag=criteria.by_tag):
+        if idle := group.idle_profiles(policy, by_tag=criteria.by_tag):
             criteria = criteria._replace(policy=policy, idle=idle)
             group = self.index().matching(criteria)
         if group is None or not self.suspects:

@@ -29,7 +29,7 @@ Trait = tuple[str, str]
 """A property of an instance: ``("tag", "v2")``, ``("meta", "key=value")``, ``("node", "n1")`` or :data:`PASSING`."""
 PASSING: Final[Trait] = ("passing", "")
 PASSING_TAG: Final = b"PASSING"
-"""Asks for a pool that answers only with passing instances. Real tags and queries are in lower case."""
+"""Stands for :data:`PASSING` among tags. Real tags and queries are in lower case."""
 _A_BYTES: Final = 2 + 4  # the data of an A record, with its length
 # Upper estimates of memory, in bytes.
 _TAG_INDEX_BYTES: Final = 300
@@ -322,7 +322,7 @@ def _in_all(
 class TagSets:
     """The instances that have each lower-case tag. Lookups must wait for ``build``.
 
-    With ``marks_passing``, all also have :data:`PASSING_TAG`, because those that do not pass keep others idle too.
+    With ``marks_passing``, the instances that are ready and have no warning also have :data:`PASSING_TAG`.
     """
 
     __slots__ = ("_by_tag", "_endings", "_marks_passing", "build")
@@ -338,7 +338,7 @@ class TagSets:
         for instance in instances:  # twice as fast as calling ``add`` for each
             for text in instance.spec.tags:
                 by_text[text][instance] = None
-            if self._marks_passing:
+            if self._marks_passing and _is_passing(instance):
                 self._by_tag.setdefault(PASSING_TAG, {})[instance] = None
         by_text.pop("", None)
         for text, having in by_text.items():
@@ -373,7 +373,7 @@ class TagSets:
     def tags_of(self, instance: PublishedInstance) -> set[bytes]:
         """Return the tags under which an instance is indexed."""
         tags = lower_tags(instance)
-        return tags | {PASSING_TAG} if self._marks_passing else tags
+        return tags | {PASSING_TAG} if self._marks_passing and _is_passing(instance) else tags
 
     def readings(self, labels: Labels) -> TagReadings:
         """Return the sets of existing tags that the labels of a query can stand for."""
@@ -438,8 +438,7 @@ def lower_tags(instance: PublishedInstance) -> set[bytes]:
     return {tag.encode().lower() for tag in instance.spec.tags if tag}
 
 
-def is_passing(instance: PublishedInstance) -> bool:
-    """Return whether an instance is ready and has no warning."""
+def _is_passing(instance: PublishedInstance) -> bool:
     return instance.spec.status == "ready" and not instance.spec.warning
 
 
@@ -450,7 +449,7 @@ def _traits(instance: PublishedInstance) -> set[Trait]:
     traits.add(("node", spec.id if (spec.namespace, spec.service) == OWN_SERVICE else node.lower()))
     if spec.mirror is not None:
         traits.update([("node_meta", f"{key}={value}") for key, value in spec.mirror.node_meta])
-    if is_passing(instance):
+    if _is_passing(instance):
         traits.add(PASSING)
     if spec.marks:
         traits.add(_suspect_trait(selection.profile(spec, None)))

@@ -490,7 +490,7 @@ class Collector:
             self._address_settings()
             if facts.needs_selection:
                 self._selection()
-            if facts.selection is None and facts.may_leave_out and (facts.is_flat_list or instances.not_passing(facts)):
+            elif facts.may_leave_out and facts.is_flat_list:
                 facts.outcomes = policy.list_outcomes(facts, self._default_min_healthy_ppm)
             self._results([instance.id for instance in instances.listed(facts) if not instances.site_of(instance)])
         if any(site.stale for site in facts.sites.values()) or any(each.mirror for each in facts.instances):

@@ -111,10 +111,6 @@ def is_named(facts: Facts, instance: InstanceView) -> bool:
 
 def mismatch(facts: Facts, instance: InstanceView) -> tuple[str, str] | None:
     """Return the cause and the reason if the name's port, tags or query filters exclude an instance."""
-    return _unmatched(facts, instance) or _not_passing(facts, instance)
-
-
-def _unmatched(facts: Facts, instance: InstanceView) -> tuple[str, str] | None:
     target = facts.target
     query = facts.query
     ports = {(port.name, port.protocol) for port in instance.ports}
@@ -136,12 +132,6 @@ def _unmatched(facts: Facts, instance: InstanceView) -> tuple[str, str] | None:
     for key, value in (required or {}).items():
         if instance.meta.get(key) != value:
             return "query_filter", f"does not have the metadata {key}={value}"
-    return None
-
-
-def _not_passing(facts: Facts, instance: InstanceView) -> tuple[str, str] | None:
-    target = facts.target
-    query = facts.query
     if query and query.only_passing and instance.warning:
         return "query_filter", "has a warning, and the query has OnlyPassing"
     only_passing = target.kind == "service" and any(each.only_passing for each in facts.responses.values())
@@ -184,12 +174,6 @@ def _describe_reach(facts: Facts, instance: InstanceView, seen: Reach) -> str:
 def candidates(facts: Facts) -> list[InstanceView]:
     """Return the instances that have the name's port and tags, and a status that lets them appear in DNS."""
     return [each for each in facts.instances if is_published(facts, each) and mismatch(facts, each) is None]
-
-
-def not_passing(facts: Facts) -> list[InstanceView]:
-    """Return the instances that would be candidates if they passed. They still keep others idle."""
-    matching = (each for each in facts.instances if is_published(facts, each) and _unmatched(facts, each) is None)
-    return [each for each in matching if _not_passing(facts, each)]
 
 
 def last_resorts(facts: Facts, among: list[InstanceView]) -> list[InstanceView]:

@@ -94,19 +94,14 @@ def list_outcomes(facts: Facts, default_min_healthy_ppm: int) -> dict[str, Selec
     settings = ServiceSettings.from_json(msgspec.to_builtins(facts.service or {})).with_default(default_min_healthy_ppm)
     by_tag = any(not tag.startswith("!") for tag in facts.target.tags)
     by_site: dict[str, list[Instance]] = {}
-    not_passing = instances.not_passing(facts)
-    omitted = {(instances.site_of(view), view.id) for view in not_passing}
-    for view in (*instances.candidates(facts), *not_passing):
+    for view in instances.candidates(facts):
         by_site.setdefault(instances.site_of(view), []).append(instances.for_client(view))
 
     found = {}
     for site, members in by_site.items():
         policy = None if site else settings.policy
         profiles = {each.id: selection.profile(each, policy) for each in seen_from(facts.viewpoint, members)}
-        idle = selection.idle(set(profiles.values()), by_tag=by_tag)
-        profiles = {id: profile for id, profile in profiles.items() if (site, id) not in omitted}
-        serving = Counter(profile for profile in profiles.values() if profile not in idle)
-        left_out = idle | selection.left_out(serving, settings.min_healthy_ppm or 0, by_tag=by_tag)
+        left_out = selection.left_out(Counter(profiles.values()), settings.min_healthy_ppm or 0, by_tag=by_tag)
         for id, profile in profiles.items():
             rule = left_out.get(profile)
             detail = why_left_out(rule, profile.priority) if rule else ""

@@ -141,9 +141,7 @@ def _with_policy(
         return _service_records(catalog, roster, rtype)
     tags = (tag,) if tag else ()
     pool = roster.selector(catalog.origin).pool((*tags, PASSING_TAG) if zone.settings.only_passing else tags)
-    if pool is None or not (port or pool.has_answer()):
-        return NXDOMAIN
-    return _selected_records(catalog, zone, roster, pool, rtype, port)
+    return NXDOMAIN if pool is None else _selected_records(catalog, zone, roster, pool, rtype, port)
 
 
 def _without_policy(catalog: Catalog, zone: Origin, roster: ServiceRoster, tag: bytes, rtype: int) -> LookupResult:

@@ -236,24 +236,18 @@ def test_idle_instances_of_a_service_with_many_priorities_displace_no_others(web
     assert {1, 2} <= web.dns(WEB)
 
 
-async def test_warning_gives_no_traffic_to_an_instance_without_a_share(web):
+async def test_reader_that_omits_warnings_gets_the_last_resort_rather_than_nothing(web):
     for number, status in ((1, "warning"), (2, "passing")):
         service = {"Name": "web", "ID": f"i{number}", "Tags": [f"v{number}"], "Address": f"10.0.0.{number}"}
         check = {"TTL": "60s", "Status": status}
         await web.client.request("PUT", "/v1/agent/service/register", service | {"Check": check})
     web.set_policy(NO_V2)
 
-    assert await consul(web.client) == set()
-    assert await web.healthy() == set()
-    assert await consul(web.client, f"{PASSING}&tag=v2") == {2}
+    query = {"Name": "sure", "Service": {"Service": "web", "OnlyPassing": True}}
+    await web.client.request("POST", "/v1/query", query)
 
-    for name, tags in (("sure", []), ("sure-v2", ["v2"])):
-        query = {"Name": name, "Service": {"Service": "web", "OnlyPassing": True, "Tags": tags}}
-        await web.client.request("POST", "/v1/query", query)
-    assert await web.prepared_query("sure") == set()
-    assert await web.prepared_query("sure-v2") == {2}
-    reports = (await explain(web.client, "sure.query.consul")).instances
-    assert {each.id: each.cause for each in reports} == {"i1": "query_filter", "i2": "no_share"}
+    assert await consul(web.client) == {2}
+    assert await web.prepared_query("sure") == {2}
 
 
 @pytest.mark.parametrize("path", ["/v1/health/state/any", "/v1/health/checks/web"])

@@ -27,11 +27,11 @@ from discovery.integrations.consul.protocol.formats import check_json
 async def passing(request: ConsulRequest, label: str, instances: Sequence[ListedInstance]) -> list[ListedInstance]:
     """Return the instances whose checks all pass, and that get traffic.
 
-    An instance with a warning is ready, so it keeps others idle. It replaces no suspect, because this list omits it.
+    This list omits an instance with a warning, so that cannot take the calls of an idle or a suspect one.
     """
-    profiled = await _profiled(request, label, instances)
+    profiled = await _profiled(request, label, [item for item in instances if item.status == "passing"])
     idle = selection.idle({profile for profile, _ in profiled}, by_tag=request.has("tag"))
-    serving = [(profile, item) for profile, item in profiled if item.status == "passing" and profile not in idle]
+    serving = [(profile, item) for profile, item in profiled if profile not in idle]
     min_healthy_ppm = suspects.min_healthy_ppm(request.call, request.namespace, label)
     hidden = selection.hidden(Counter([profile for profile, _ in serving]), min_healthy_ppm)
     return [item for profile, item in serving if profile not in hidden]

@@ -370,14 +370,10 @@ def _results(
     label = _label(store, request.namespace, query.service)
     publish_not_ready = _publishes_not_ready(store, request.namespace, label)
     viewpoint = request.call.viewpoint
-    selects = store.may_have_idle(request.namespace, label) or suspects.exist(
-        store, request.namespace, label, viewpoint
-    )
-    wanted = replace(query, only_passing=False) if selects else query  # one with a warning keeps others idle too
 
     def candidate(stored: ServiceEntry | None) -> ServiceEntry | None:
         entry = None if stored is None else stored.seen_from(viewpoint)
-        if entry is not None and _matches(query, entry) and _is_healthy(wanted, reader, entry, publish_not_ready):
+        if entry is not None and _matches(query, entry) and _is_healthy(query, reader, entry, publish_not_ready):
             return entry
         return None
 
@@ -385,8 +381,8 @@ def _results(
     entries = itertools.chain(servers, reader.entries_of(label, shuffled=bool(limit)))
     ordered = nearness.nearest_first(entries, origin, lambda entry: entry.position)
     candidates: Iterator[ServiceEntry | None] = map(candidate, ordered)
-    if selects:
-        candidates = _with_traffic(request, reader, query, label, candidates)
+    if store.may_have_idle(request.namespace, label) or suspects.exist(store, request.namespace, label, viewpoint):
+        candidates = _with_traffic(request, query, label, candidates)
     count = 0
     for entry in candidates:
         if entry is None:
@@ -399,29 +395,20 @@ def _results(
 
 
 def _with_traffic(
-    request: ConsulRequest,
-    reader: CatalogReader,
-    query: QueryRecord,
-    label: str,
-    candidates: Iterator[ServiceEntry | None],
+    request: ConsulRequest, query: QueryRecord, label: str, candidates: Iterator[ServiceEntry | None]
 ) -> Iterator[ServiceEntry | None]:
     """Yield the candidates that get traffic, and ``None`` where the caller can pause."""
     policy = request.call.store.policy(request.namespace, label)
-    ready = set()
-    healthy = []
+    profiled = []
     for entry in candidates:
         yield None
-        if entry is None:
-            continue
-        profile = selection.profile(entry.instance.spec, policy)
-        ready.add(profile)
-        if not query.only_passing or _is_healthy(query, reader, entry, publish_not_ready=False):
-            healthy.append((profile, entry))
-    idle = selection.idle(ready, by_tag=any(not tag.startswith("!") for tag in query.tags))
-    serving = [(profile, entry) for profile, entry in healthy if profile not in idle]
+        if entry is not None:
+            profiled.append((selection.profile(entry.instance.spec, policy), entry))
+    counts = Counter([profile for profile, _ in profiled])
     min_healthy_ppm = suspects.min_healthy_ppm(request.call, request.namespace, label)
-    hidden = selection.hidden(Counter([profile for profile, _ in serving]), min_healthy_ppm)
-    yield from (entry for profile, entry in serving if profile not in hidden)
+    by_tag = any(not tag.startswith("!") for tag in query.tags)
+    left_out = selection.left_out(counts, min_healthy_ppm, by_tag=by_tag)
+    yield from (entry for profile, entry in profiled if profile not in left_out)
 
 
 def _matches(query: QueryRecord, entry: ServiceEntry) -> bool:

@@ -38,35 +38,13 @@ def test_only_passing_applies_to_the_services_of_the_consul_zone() -> None:
     assert "only_passing" not in query("web.default.svc.cluster.local", "A")
 
 
-@pytest.mark.parametrize("name", ["web.service.consul", "sure.query.consul"])
-@pytest.mark.parametrize("rtype", ["A", "SRV"])
-@pytest.mark.parametrize(
-    ("policy", "fields"),
-    [
-        (Policy(split=(("v1", 10_000), ("v2", 0))), {}),
-        (Policy(use_priority=True), {"priority": 5}),
-        (None, {"weight": 0}),
-    ],
-    ids=["share", "priority", "weight"],
-)
-def test_warning_gives_no_traffic_to_an_idle_instance(policy, fields, rtype, name) -> None:
-    nodes = {"n1": {"address": "10.9.1.1", "role": "node"}}
-    registry = Registry(nodes=nodes, queries={"sure": {"service": "web", "only_passing": True}})
-    registry.put(Service("default", "web", policy=policy))
-    server = responder(registry.put(web(1, tags=("v1",), warning=True), web(2, tags=("v2",), **fields)), PASSING)
-    assert ask(server, name, rtype) == ("NXDOMAIN", [])
-    assert ask(server, "v2.web.service.consul") == ("NOERROR", ["10.0.0.2"])
-
-    server.catalog.drop_instance("default", "web", "i1")
-    assert ask(server, name) == ("NOERROR", ["10.0.0.2"])
-    server.catalog.put_instance(web(1, tags=("v1",), warning=True))
-    assert ask(server, name) == ("NXDOMAIN", [])
-
-
-def test_only_passing_fails_over_if_no_instance_with_traffic_passes() -> None:
+def test_only_passing_applies_before_the_policy() -> None:
     settings = Service("default", "web", policy=Policy(use_priority=True, failover=("east",)))
     registry = Registry().put(settings, web(1, warning=True), web(2, priority=5), web(3, namespace="default@east"))
-    assert ask(responder(registry, PASSING), "web.service.consul") == ("NOERROR", ["10.0.0.3"])
+    server = responder(registry, PASSING)
+    assert ask(server, "web.service.consul") == ("NOERROR", ["10.0.0.2"])
+    server.catalog.put_instance(web(2, priority=5, warning=True))
+    assert ask(server, "web.service.consul") == ("NOERROR", ["10.0.0.3"])
 
 
 @pytest.mark.parametrize("packed_max", [0, 64])
