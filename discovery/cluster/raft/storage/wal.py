@@ -31,6 +31,8 @@ from discovery.cluster.raft.storage.wal_format import Batch, Entry, Segment, cor
 lazy from discovery.cluster.raft.storage.disk import Disk
 
 _REWRITTEN: Final = "wal.part"
+_REWRITE_MARK: Final[list[tuple[int, list[Entry]]]] = [(0, []), (0, [])]
+"""The first parts of a rewritten log. No other batch clears the log twice, and older versions can replay it."""
 _encoder: Final = msgspec.msgpack.Encoder()
 _decoder: Final = msgspec.msgpack.Decoder(Batch)
 
@@ -72,6 +74,8 @@ class Wal:
     ) -> Wal:
         """Recover the log up to the last complete batch. A torn tail is durably truncated before any other write.
 
+        It also finishes an interrupted :meth:`rewrite`, or removes what that has begun.
+
         Args:
             disk: holds the segments.
             salt: a secret of the data directory (its incarnation), see :mod:`.wal_format`.
@@ -83,6 +87,8 @@ class Wal:
         """
         wal = cls(disk, wal_format.derive_salt(salt), segment_bytes, retained_bytes)
         names = sorted(filter(is_segment_name, disk.list()))
+        start = wal._find_start(names)
+        replaced, names = names[:start], names[start:]
         for position, name in enumerate(names):
             wal._load(name, last=position == len(names) - 1)
         last = wal.entries[-1][1] if wal.entries else 1
@@ -90,6 +96,8 @@ class Wal:
         if names:
             wal._resync_tail(names[-1])
         disk.sync_dir()
+        # Only now is the name of a rewritten segment known to be durable.
+        wal._remove_files([name for name in disk.list() if name in replaced or name == _REWRITTEN])
         return wal
 
     # -- hard state ---------------------------------------------------------------------------------------------
@@ -235,7 +243,7 @@ class Wal:
 
         It takes the place of :meth:`write` for the last batch. A durable snapshot must cover the earlier entries.
         """
-        parts = [(0, self.entries)]
+        parts = [*_REWRITE_MARK, (0, self.entries)]
         batch = _encoder.encode(Batch(self._term, self._vote, self._commit, parts))
         frame = wal_format.encode(batch, self._sequence, self._salt)
         segment = Segment(self._sequence, self._suffix)
@@ -249,10 +257,7 @@ class Wal:
         self._disk.sync(_REWRITTEN)
         self._disk.rename(_REWRITTEN, segment.name)
         self._disk.sync_dir()
-        for name in sorted(filter(is_segment_name, self._disk.list())):
-            if name != segment.name:
-                self._disk.remove(name)
-                self._disk.sync_dir()
+        self._remove_files([name for name in self._disk.list() if is_segment_name(name) and name != segment.name])
 
         segment.size = len(frame)
         self._sequence += 1
@@ -342,6 +347,11 @@ class Wal:
             self._disk.sync_dir()
             del self._obsolete[0]
 
+    def _remove_files(self, names: Sequence[str]) -> None:
+        for name in sorted(names):
+            self._disk.remove(name)
+            self._disk.sync_dir()
+
     def _update_segment_ranges(self, segment: Segment, parts: Sequence[tuple[int, list[Entry]]]) -> None:
         """Record which entry indices each segment holds."""
         for start, entries in parts:
@@ -354,6 +364,27 @@ class Wal:
                     segment.first_index = entries[0][1]
 
     # -- loading ------------------------------------------------------------------------------------------------
+
+    def _find_start(self, names: Sequence[str]) -> int:
+        """Return the position of the newest segment from :meth:`rewrite`, or 0. It needs none of those before it."""
+        for position in reversed(range(1, len(names))):
+            if self._is_rewritten(names[position]):
+                return position
+        return 0
+
+    def _is_rewritten(self, name: str) -> bool:
+        """Read only the first batch. If that is damaged, loading reports it."""
+        header = wal_format.header_at(memoryview(self._disk.read(name, 0, wal_format.HEADER_BYTES)), 0, self._salt)
+        if header is None:
+            return False
+        data = self._disk.read(name, 0, wal_format.HEADER_BYTES + header.length)
+        frame = wal_format.frame_at(memoryview(data), 0, self._salt)
+        if frame is None:
+            return False
+        try:
+            return _decoder.decode(frame.payload).parts[: len(_REWRITE_MARK)] == _REWRITE_MARK
+        except msgspec.MsgspecError:
+            return False
 
     def _load(self, name: str, *, last: bool) -> None:
         segment = self._next_segment(name)

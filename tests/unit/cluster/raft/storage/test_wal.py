@@ -28,8 +28,8 @@ class TornDisk:
     def list(self):
         return list(self.files)
 
-    def read(self, name):
-        return bytes(self.files[name])
+    def read(self, name, offset=0, size=-1):
+        return bytes(self.files[name][offset : None if size < 0 else offset + size])
 
     def create(self, name):
         self.files[name] = bytearray()
