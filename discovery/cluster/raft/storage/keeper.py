@@ -43,6 +43,8 @@ class Keeper:
         Raises:
             DiskFull, OSError: as :meth:`.wal.Wal.write`.
         """
+        if self.loss is not None and not self.is_damaged:
+            self._note(self._gap())
         if self.is_damaged:
             return
         try:
@@ -77,6 +79,14 @@ class Keeper:
         damage = self._disk.damage(snapshot.name, snapshot.size)
         return "" if snapshot.is_replaced else damage  # another thread may just have stored a newer one
 
+    def _gap(self) -> str:
+        """Notice that the engine has installed a snapshot which it had loaded before its file was lost."""
+        snapshot = self._snapshots.latest()
+        covered = 1 if snapshot is None else snapshot.index
+        if not self._wal.entries or self._wal.entries[0][1] <= covered:
+            return ""
+        return f"the leader's snapshot in {self._disk.path} was lost"
+
     def _note(self, damage: str) -> None:
         if damage:
             logger.error("%s; writing the state again from memory", damage)
@@ -96,8 +106,7 @@ class Keeper:
         try:
             self._directory.restore()
             self._disk.restore()
-            if snapshot is not None:
-                save_snapshot(snapshot, self._snapshots)
+            self._save(snapshot)
             self._wal.rewrite()
         except (OSError, DiskFull) as error:
             # Even a failed sync is safe to repeat here, because each attempt writes new files.
@@ -106,3 +115,14 @@ class Keeper:
         logger.warning("wrote the state again from memory; keep cleanup jobs out of %s", self._directory.path)
         self.loss = FileLoss(self.loss.what, self.loss.time_s, is_repaired=True)
         self.is_damaged = False
+
+    def _save(self, snapshot: SaveSnapshot | None) -> None:
+        # A snapshot from the leader is newer than the applied state until it is installed, and the store prefers it.
+        latest = self._snapshots.latest()
+        applied = 1 if snapshot is None else snapshot.index
+        if latest is not None and latest.index > applied and self._snapshot_damage():
+            self._snapshots.forget()
+        if snapshot is None:
+            self._snapshots.remove_others()
+        else:
+            save_snapshot(snapshot, self._snapshots)

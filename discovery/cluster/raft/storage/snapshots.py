@@ -249,8 +249,20 @@ class SnapshotStore:
         elif previous is not None:
             previous.is_replaced = True
         self._latest = file
+        self.remove_others()
+
+    def forget(self) -> None:
+        """Give up the latest snapshot because its file is damaged, so that even an older one can replace it."""
+        previous = self.latest()
+        if previous is not None:
+            previous.is_replaced = True
+        self._latest = None
+
+    def remove_others(self) -> None:
+        """Remove all complete files but that of the latest snapshot."""
+        latest = self.latest()
         for name in self._complete_files():
-            if name != file.name:
+            if latest is None or name != latest.name:
                 self.disk.remove(name)
 
     def _complete_files(self) -> list[str]:
