@@ -5,6 +5,7 @@ secrets but never their values. During an upgrade, a supervisor may start childr
 arguments and field names must stay compatible.
 """
 
+import contextlib
 import json
 import os
 import socket
@@ -201,29 +202,41 @@ class Launcher:
         self._static_file = directory / STATIC_FILE
         self._snapshot = b""
         self._disk = DiskThread("static records")
+        self._in_doubt: set[Path] = set()  # the files whose last save timed out
         self.versions: Versions = {}
 
     def save_static_records(self, snapshot: bytes) -> bool:
         """Save the static records for the children. Return whether they have changed. Raises ConfigError."""
-        has_changed = snapshot != self._snapshot or (bool(snapshot) and not os.path.exists(self._static_file))
+        has_changed = snapshot != self._snapshot or (bool(snapshot) and not self._is_saved(self._static_file))
         if snapshot and has_changed:
-            self._save(self._static_file, snapshot)
+            self._save(self._static_file, snapshot, self._snapshot)
         self._snapshot = snapshot
         return has_changed
 
     def save_versions(self, versions: Versions) -> None:
         """Save the versions of the hosts and zone files that were last read, valid or not. Raises ConfigError."""
-        if versions or self.versions:
-            self._save(self.directory / VERSIONS_FILE, msgspec.msgpack.encode(versions))
+        path = self.directory / VERSIONS_FILE
+        if versions or self.versions or path in self._in_doubt:
+            self._save(path, msgspec.msgpack.encode(versions), msgspec.msgpack.encode(self.versions))
         self.versions = versions
 
-    def _save(self, path: Path, content: bytes) -> None:
+    def _is_saved(self, path: Path) -> bool:
+        return path not in self._in_doubt and os.path.exists(path)
+
+    def _save(self, path: Path, content: bytes, previous: bytes) -> None:
         """Replace a file that need not survive a reboot. Raises ConfigError."""
-        write = partial(atomic_file.write, path, content, mode=None, temporary=path.with_suffix(".new"), durable=False)
+        write = partial(atomic_file.write, path, mode=None, temporary=path.with_suffix(".new"), durable=False)
         try:
-            self._disk.run(write, SAVE_WAIT_S)
+            self._disk.run(partial(write, content), SAVE_WAIT_S)
         except OSError as error:
+            if isinstance(error, TimeoutError):
+                # The rejected content still lands once the disk is back, so the previous one follows it. A later job
+                # may displace that one, so the next save writes in any case.
+                self._in_doubt.add(path)
+                with contextlib.suppress(OSError):
+                    self._disk.run(partial(write, previous))
             raise ConfigError(f"cannot save the static DNS records: {error}") from error
+        self._in_doubt.discard(path)
 
     def settings(self) -> dict[str, Any]:
         """Return the current DNS and log settings."""

@@ -1,6 +1,8 @@
 """The children's command lines and inherited descriptors, and the ready line."""
 
+import contextlib
 import json
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -210,3 +212,45 @@ def test_command_line_names_the_data_directory_and_the_api_even_if_they_are_the_
     config = json.loads(launcher.node(99)[0][2])["config"]
 
     assert config == {"data_dir": Config().data_dir, "http": {"listen": ["127.0.0.1:8500"]}}
+
+
+@contextlib.contextmanager
+def hanging_disk(launcher: launch.Launcher) -> Iterator[None]:
+    """Expect a save to time out in the block, and let it land afterwards."""
+    thaw, write = threading.Event(), launch.atomic_file.write
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(launch, "SAVE_WAIT_S", 0.02)
+        patch.setattr(launch.atomic_file, "write", lambda *args, **options: (thaw.wait(), write(*args, **options)))
+        with pytest.raises(ConfigError, match="does not respond"):
+            yield
+    thaw.set()
+    assert launcher._disk._last.done.wait(10)
+
+
+def test_records_whose_save_timed_out_do_not_stay_in_the_file(make_launcher: Any, tmp_path: Path) -> None:
+    launcher = make_launcher()
+    launcher.save_static_records(b"old")
+    with hanging_disk(launcher):
+        launcher.save_static_records(b"rejected")
+    assert launcher.settings()["static_file"]
+    assert (tmp_path / launch.STATIC_FILE).read_bytes() == b"old"
+
+
+def test_save_after_a_timeout_writes_again(make_launcher: Any, tmp_path: Path) -> None:
+    launcher = make_launcher()
+    launcher.save_static_records(b"old")
+    with hanging_disk(launcher):
+        launcher.save_static_records(b"rejected")
+    (tmp_path / launch.STATIC_FILE).write_bytes(b"rejected")  # as if the disk had failed to take the old ones back
+    assert launcher.save_static_records(b"old")
+    assert (tmp_path / launch.STATIC_FILE).read_bytes() == b"old"
+    assert not launcher.save_static_records(b"old")
+
+
+@pytest.mark.parametrize("versions", [{}, {b"hosts": None}])
+def test_versions_whose_save_timed_out_do_not_stay_in_the_file(make_launcher: Any, tmp_path: Path, versions) -> None:
+    launcher = make_launcher()
+    launcher.save_versions(versions)
+    with hanging_disk(launcher):
+        launcher.save_versions({b"rejected": None})
+    assert msgspec.msgpack.decode((tmp_path / launch.VERSIONS_FILE).read_bytes()) == versions
