@@ -279,6 +279,7 @@ def fail(message: str, *, code: int = 1, hint: str = "", problem: object = None)
     if context is not None and context.params.get("as_json"):
         details = {"hint": hint, "problem": problem, "outcome": "unknown" if is_unknown else ""}
         fail_as_json({"error": message} | {name: value for name, value in details.items() if value}, code)
+    _flush_log()
     click.echo(journal.for_stderr(f"error: {message}" + (f"\nhint: {printable(hint)}" if hint else "")), err=True)
     sys.exit(code)
 
@@ -302,5 +303,13 @@ def _how_to_check(context: click.Context) -> str:
 
 def fail_as_json(document: Mapping[str, object], code: int) -> NoReturn:
     """Print an error document on stderr and exit with ``code``."""
+    _flush_log()
     click.echo(json.dumps(document), err=True)
     sys.exit(code)
+
+
+def _flush_log() -> None:
+    """Let the queued log lines go first. Most commands have no log, and would start slower if they imported it."""
+    log = sys.modules.get("discovery.base.system.log")
+    if log is not None:
+        log.flush()

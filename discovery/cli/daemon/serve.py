@@ -85,6 +85,7 @@ def run_daemon(command: str, file: Path | None, flags: dict[str, Any]) -> NoRetu
             )
     except ConfigError as error:
         standby.report_failure(error.detail)
+        log.flush()  # the error comes last
         click.echo(journal.for_stderr(f"discovery {command}: {error.detail}"), err=True)
         sys.exit(2)
     sys.exit(start.serve(config, Sources(None if file is None else bytes(file), flags)))
