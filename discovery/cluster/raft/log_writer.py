@@ -18,9 +18,8 @@ CHECK_INTERVAL_S: Final = 1.0
 class Storage(Protocol):
     """The files of a node; see :class:`.storage.keeper.Keeper`. The methods block."""
 
-    @property
-    def is_damaged(self) -> bool:
-        """Whether the files lack part of the state."""
+    is_damaged: bool
+    """Whether the files lack part of the state."""
 
     def write(self, batch: bytes) -> None:
         """Append a batch to the log and sync it."""

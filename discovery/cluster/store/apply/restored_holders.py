@@ -54,7 +54,7 @@ def _doubt_instances(old: Tables, fresh: Tables) -> set[tuple[str, str]]:
     This runs for every instance in one turn of the event loop, so an unchanged or a missing one must cost little.
     """
     confirmed = set()
-    unconfirmed: dict[Registrant | None, Registrant | None] = {}
+    doubted: dict[Registrant | None, Registrant | None] = {}  # a cache, because many instances share a registrant
     for state in fresh.catalog.all_services():
         service = old.catalog.find(state.namespace, state.name)
         instances = {} if service is None else service.instances
@@ -66,8 +66,11 @@ def _doubt_instances(old: Tables, fresh: Tables) -> set[tuple[str, str]]:
                 continue
             if running is not None or restored.spec.is_mirrored:
                 registrant = fresh.interner.registrant(_registrant(restored, running))
-            elif (registrant := unconfirmed.get(restored.registrant)) is None:
-                registrant = unconfirmed[restored.registrant] = _registrant(restored, None)
+            else:
+                registrant = doubted.get(restored.registrant)
+                if registrant is None:
+                    registrant = _registrant(restored, None)
+                    doubted[restored.registrant] = registrant
             force_setattr(restored, "registrant", registrant)  # nobody has seen the record yet
         if unchanged == len(instances):
             confirmed.add((state.namespace, state.name))
