@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+from collections.abc import Callable
 from functools import partial
 from typing import Final
 
@@ -14,11 +15,18 @@ PROMPT_S: Final = 2.0
 
 
 class SavedCopy[T]:
-    """A record, at first the one in ``file``. ``what`` names it in :attr:`conditions`, which has the last failure."""
+    """A record, at first the one in ``file``. ``what`` names it in :attr:`conditions`, which has the last failure.
+
+    Attributes:
+        is_saved: the file has the current value.
+        on_saved: called when that becomes true.
+    """
 
     def __init__(self, file: StateFile[T], what: str) -> None:
         self.value = file.value
         self.conditions: tuple[Condition, ...] = ()
+        self.is_saved = True
+        self.on_saved: Callable[[], None] = lambda: None
         self._file = file
         self._what = what
         self._is_due = asyncio.Event()
@@ -27,6 +35,7 @@ class SavedCopy[T]:
         """Replace the record."""
         if value != self.value:
             self.value = value
+            self.is_saved = False
             self._is_due.set()
 
     async def run(self, *, pause_s: float = 0, durable: bool = False) -> None:
@@ -42,6 +51,9 @@ class SavedCopy[T]:
                     self.conditions = (unsaved(self._what, error),)
                     self._is_due.set()
                     await asyncio.sleep(RETRY_S)
+                if not self._is_due.is_set():
+                    self.is_saved = True
+                    self.on_saved()
                 await asyncio.sleep(pause_s)
         finally:
             if self._is_due.is_set():

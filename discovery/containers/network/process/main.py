@@ -105,6 +105,7 @@ class Overlay:
         self._installed = self._report.value.milestone or Milestone()
         self._roles = ProjectRoles(daemon.client, self._saved_roles(directory), self._on_roles)
         self._fences = fences.Fences(directory, boot_id())
+        self._roles.saved.on_saved = self._fences.saved.on_saved = self._on_saved
         self.sink = ClusterAddresses(sink, self._report.value.containers, self._role_of, self._describe)
         self.describe_again = self.sink.describe_again
         self.has_started = False
@@ -189,6 +190,10 @@ class Overlay:
         self._milestone = milestone
         self._woken.set()
 
+    def _on_saved(self) -> None:
+        if self._installed != self._milestone:
+            self._woken.set()
+
     def follow(self, watcher: EngineWatcher, on_rules: Callable[[], None], describe: tracker.Describe) -> None:
         """Give an engine's containers their rules, and call ``on_rules`` when more of them have those."""
         self._engines.append(LocalEngine(watcher, self._on_host_change))
@@ -251,13 +256,14 @@ class Overlay:
         return self.roles().of(labels) in ("apart", "waiting") and self._roles.is_asking(labels)
 
     async def _reach_milestone(self) -> InstalledNetwork:
-        """Run a round, and note the milestone if all its rules are in the kernel. A promotion relies on that."""
+        """Run a round, and note the milestone if its rules are installed and saved. A promotion relies on that."""
         milestone = self._milestone  # one that arrives during the round may be about records that the round has missed
         roles = self.roles()
         has_roles = roles.cluster.history == milestone.history and not roles.taken  # those override the cluster's
         has_records = has_roles and self._membership.has_offered_openings
         report = await self._reconcile()
-        if has_records and self._fences.is_current and not self._kernel.service_error:
+        is_saved = self._roles.saved.is_saved and self._fences.saved.is_saved  # or a restart would lift the fence
+        if has_records and is_saved and self._fences.is_current and not self._kernel.service_error:
             self._installed = milestone
         return report
 

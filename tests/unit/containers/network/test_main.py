@@ -259,6 +259,22 @@ async def test_milestone_is_reported_only_with_all_its_rules(running, monkeypatc
     assert (running.overlay._installed == milestone) == (not obstacle)
 
 
+async def test_milestone_waits_until_the_roles_are_on_disk(running, monkeypatch):
+    roles, milestone = running.overlay._roles.saved, Milestone("", 7)
+    monkeypatch.setattr("discovery.base.system.saved_copy.RETRY_S", 0.005)
+    with patch.object(roles._file, "save", side_effect=OSError(28, "No space left on device")):
+        roles.set(replace(roles.value, cluster=replace(roles.value.cluster, active_hosts={"shop/db": "n1>n2"})))
+        running.set_hosts(OWN)
+        running.daemon.link.send(milestone)
+        await until(lambda: running.overlay._milestone == milestone)
+        monkeypatch.setattr(main, "CHECK_INTERVAL_S", 3600)  # the write itself must start a round
+        await running.full_round()
+
+        assert running.overlay._installed != milestone
+
+    await until(lambda: running.overlay._installed == milestone)
+
+
 @pytest.mark.parametrize(
     ("with_precautions", "subnets"), [(True, ("10.1.0.0/24", "10.2.0.0/24")), (False, ("10.1.0.0/24",))]
 )
