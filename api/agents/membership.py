@@ -279,6 +279,7 @@ _CONTAINER_SERVICE: Final = Body(
         "networks": Field(list_of(_LINE, limits.CONTAINER_NETWORKS_MAX), "The networks of its containers"),
         "is_apart": Field(FLAG, "Whether it is a Compose service whose project is not this host's"),
         "is_replicated": Field(FLAG, "Whether a container is declared as a replica"),
+        "is_standby": Field(FLAG, "Whether all its containers are declared as standbys"),
     }
 )
 _GROUP: Final = Body(

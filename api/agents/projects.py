@@ -10,6 +10,7 @@ import msgspec
 from aiohttp import web
 
 from discovery.api.agents import lost_holds
+from discovery.api.handlers import promotion
 from discovery.api.request.context import ALREADY_VISIBLE, JSON, Call
 from discovery.api.request.pagination import in_slices
 from discovery.api.request.token_access import require_agent
@@ -17,7 +18,6 @@ from discovery.api.schema import codec, requests
 from discovery.api.schema.responses.projects import CopyView, ProjectList, ProjectView, ServiceHosts
 from discovery.api.schema.types import FLAG, NAME_SCHEMA, TEXT, Body, Field, Kind, list_of, map_of
 from discovery.base import limits
-from discovery.base.command import SetService
 from discovery.base.errors import Conflict, NotApplied, NotFound, PreconditionFailed
 from discovery.base.model import REPLICATED, STATUSES, Instance, is_name
 from discovery.base.traffic import holds
@@ -27,6 +27,7 @@ from discovery.cluster.registry import remembered_hosts
 from discovery.cluster.registry.projects import Copies, Plan, Projects, services_in
 
 ATTEMPTS_MAX: Final = 8
+_CONCURRENT_CHANGES: Final = "cannot change the project because of concurrent changes; try again"
 
 
 def _projects(call: Call) -> Projects:
@@ -90,17 +91,36 @@ def _service_view(
 
 
 async def share(call: Call) -> web.StreamResponse:
-    """Let a project span hosts. 409 while a service is on several hosts without replicas or an active host."""
+    """Let a project span hosts. 409 while a service is on several hosts without replicas or an active host.
+
+    If the project's host loses a service, it must confirm that as in a promotion. force skips that.
+    """
     name = _project_in_path(call)
     fields = SHARE.read(call.body)
     chosen = {_name("active_hosts", service): host for service, host in fields.get("active_hosts", {}).items()}
+    default_host, is_forced = fields.get("default_host", ""), call.flag("force")
+
+    def unfenced(projects: Projects) -> dict[str, str]:
+        return {} if is_forced else projects.taken_from_owner(name, projects.shared_hosts(name, chosen, default_host))
 
     def plan(projects: Projects) -> Plan:
-        _require_adoption(projects, f"share {name}")
-        commands = projects.share(name, chosen, fields.get("default_host", ""))
-        return [] if fields.get("dry_run") else _as_choice(call, name, commands)
+        if unfenced(projects):
+            raise NotApplied(_CONCURRENT_CHANGES)
+        return projects.share(name, chosen, default_host)
 
-    await _apply(call, plan)
+    await call.registry.barrier()
+    before = _projects(call)
+    _require_adoption(before, f"share {name}")
+    active_hosts = before.shared_hosts(name, chosen, default_host)
+    if not fields.get("dry_run"):
+        # The other hosts' copies stay apart meanwhile, so a failure changes nothing for them.
+        if (successors := unfenced(before)) and (project := before.find(name)):
+            try:
+                await promotion.take_from(call, project.host, name, successors)
+            except PreconditionFailed:
+                raise NotApplied(_CONCURRENT_CHANGES) from None
+        await _apply(call, plan)
+        await promotion.date_choices(call, name, active_hosts)
     return call.responses.build(204, None, JSON, ALREADY_VISIBLE)
 
 
@@ -111,12 +131,13 @@ async def release(call: Call) -> web.StreamResponse:
 
     def plan(projects: Projects) -> Plan:
         _require_adoption(projects, f"release {name}")
-        return _as_choice(call, name, projects.release(name, host))
+        return projects.release(name, host)
 
     await call.registry.barrier()
     if _projects(call).find(name) is None:
         raise NotFound(f"no host has the project {name}, and it is not shared; see `discovery project list`")
     await _apply(call, plan)
+    await promotion.date_choices(call, name, list(call.store.services(name)))
     return call.responses.build(204, None, JSON, ALREADY_VISIBLE)
 
 
@@ -164,13 +185,7 @@ async def _put_back(call: Call, host: str, saved: Roles, may_register: Callable[
 
 
 def _record_takeover(call: Call, host: str, namespace: str, service: str, projects: Projects) -> Plan:
-    return _as_choice(call, namespace, projects.record_takeover(host, namespace, service))
-
-
-def _as_choice(call: Call, namespace: str, plan: Plan) -> Plan:
-    """Return an operator's plan, after the command that keeps a host's memory from undoing it."""
-    services = [command.service.name for command in plan if isinstance(command, SetService)]
-    return [*remembered_hosts.note_choice(call.store, call.registry.level, namespace, services), *plan]
+    return projects.record_takeover(host, namespace, service, call.registry.level)
 
 
 async def _grant(call: Call, host: str, wanted: Sequence[RoleRequest]) -> None:
@@ -202,7 +217,7 @@ async def _apply(call: Call, plan: Callable[[Projects], Plan]) -> None:
             for command in plan(_projects(call)):
                 await call.registry.write(command, actor=call.actor)
             return
-    raise NotApplied("cannot change the project because of concurrent changes; try again")
+    raise NotApplied(_CONCURRENT_CHANGES)
 
 
 # Input

@@ -254,7 +254,7 @@ ROUTES: Final = (
     Route.of(
         "project",
         "/api/v1/projects/{project}",
-        PUT=for_operators(projects.share, body=projects.SHARE, responses={204: None}),
+        PUT=for_operators(projects.share, frozenset({"force"}), body=projects.SHARE, responses={204: None}),
         DELETE=for_operators(projects.release, frozenset({"host"}), responses={204: None}),
     ),
     Route.of(

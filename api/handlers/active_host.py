@@ -8,7 +8,7 @@ from discovery.api.request.context import Call
 from discovery.api.schema import codec
 from discovery.base import feature_levels
 from discovery.base.errors import Conflict
-from discovery.base.model import REPLICATED, Handover, Service, contenders
+from discovery.base.model import REPLICATED, Handover, Service, ServiceRecord, contenders, named_hosts
 from discovery.base.reserved_keys.agents import HEARTBEAT_S
 from discovery.base.text import brief
 from discovery.cluster.catalog import agent_membership
@@ -20,39 +20,55 @@ POLL_S: Final = 0.2  # an edge reports to only one node, and the others have to 
 
 
 class Move(NamedTuple):
-    """A change of the ``active_host`` that has passed the checks.
+    """A write of the ``active_host`` that has passed the checks.
 
     Args:
-        before: the setting that it replaces, or the former host of a handover.
-        revision: that of the settings that were checked.
+        before: the setting that it replaces, or the former one of a handover.
+        revision: that of the settings that were checked. It must guard the write.
         fencing: the hosts that lose the calls, and must report that their kernel has that change.
+        is_change: false if it repeats the stored value.
     """
 
     before: str | None
     revision: int
-    fencing: Collection[str] = ()
+    fencing: tuple[str, ...] = ()
+    is_change: bool = True
+
+    def first_step(self, host: str | None) -> str | None:
+        """Return the ``active_host`` to write in order to reach this one."""
+        return str(Handover(self.before, host, self.fencing)) if host and self.fencing else host
 
 
 async def check_change(call: Call, spec: Service, if_revision: int | None) -> Move | None:
-    """Raise Conflict if a service must not get the ``active_host`` of ``spec``. Return ``None`` if it gets no other."""
+    """Raise Conflict if a service must not get the ``active_host`` of ``spec``.
+
+    Return ``None`` if the request is outdated. ``apply`` reports that, or has the result of its first attempt.
+    """
     if spec.active_host is not None or (spec.namespace, spec.name) in call.store.active_hosts:
         await call.registry.barrier()
-    stored = call.store.active_hosts.get((spec.namespace, spec.name))
     record = call.store.service(spec.namespace, spec.name)
-    revision = record.mod_revision if record else 0
-    is_outdated = if_revision not in (None, revision)  # `apply` reports that
-    if is_outdated or spec.active_host == stored:
+    stored = record.spec.active_host if record else None
+    move = move_from(record)
+    if if_revision not in (None, move.revision):
         return None
+    if spec.active_host == stored:
+        return move._replace(is_change=False)
     if Handover.of(spec.active_host) or contenders(spec.active_host):
         codec.reject("active_host", f"must be the name of a host, or {REPLICATED}", spec.active_host)
 
-    handover = Handover.of(stored)
-    before = handover.former if handover else stored  # only that host can still be serving
-    if spec.active_host == REPLICATED and before is not None:
+    if spec.active_host == REPLICATED and move.before is not None:
         _keep_standby_inactive(call, spec)
-    if spec.active_host in (REPLICATED, before):
-        return Move(before, revision)
-    return Move(before, revision, await _require_contact(call, spec, _losing_hosts(call, spec, before)))
+    if spec.active_host in (REPLICATED, move.before):
+        return move
+    return move._replace(fencing=await require_contact(call, spec, _losing_hosts(call, spec, move.before)))
+
+
+def move_from(record: ServiceRecord | None) -> Move:
+    """Return a move from some stored settings, without its fencing hosts."""
+    if record is None:
+        return Move(None, 0)
+    handover = Handover.of(record.spec.active_host)  # until it ends, its former hosts may still be serving
+    return Move(handover.former if handover else record.spec.active_host, record.mod_revision)
 
 
 def _losing_hosts(call: Call, spec: Service, before: str | None) -> set[str]:
@@ -82,11 +98,11 @@ def _losing_hosts(call: Call, spec: Service, before: str | None) -> set[str]:
         return set()
     if before in registered and spec.active_host not in registered:
         raise Conflict(f"{name} runs on {before}, but not on {spec.active_host}: start it there first, or add --force")
-    former = hosts if before in (None, REPLICATED) else set(contenders(before) or [str(before)])
+    former = hosts if before in (None, REPLICATED) else set(named_hosts(before))
     return former - {spec.active_host}
 
 
-async def _require_contact(call: Call, spec: Service, hosts: Collection[str]) -> list[str]:
+async def require_contact(call: Call, spec: Service, hosts: Collection[str]) -> tuple[str, ...]:
     """Return those of some hosts that report their rules. Raise Conflict if any may not hear of a change at once.
 
     A host without an agent has nothing to hear.
@@ -106,7 +122,7 @@ async def _require_contact(call: Call, spec: Service, hosts: Collection[str]) ->
             f"{brief(silent)} cannot be reached, so the neighbors of {spec.name}.{spec.namespace} there can call it "
             "until that host hears of the change. Make sure that it is down, and repeat this with --force"
         )
-    return reporting
+    return tuple(reporting)
 
 
 def _must_report(call: Call, host: str, lag: Lag) -> bool:

@@ -99,12 +99,14 @@ async def put(call: Call) -> web.StreamResponse:
         move = await active_host.check_change(call, spec, if_revision)
     if is_blind:
         _check_omissions(call.store.service(namespace, name), call.body)
+        if move is not None:  # its checks hold only for that state
+            if_revision = move.revision
     try:
         result = await promotion.write(call, replace(command, if_revision=if_revision, retained=retained), move)
     except Conflict as conflict:
         raise _with_alias_owner(call, spec, conflict) from None
     notes = () if spec.dns_ttl is None else views.ttl_notes(spec.dns_ttl, call.app.resolver.ttl_max)
-    if move is not None:
+    if move is not None and move.is_change:
         notes += await promotion.start_notes(call, result.service)
     view = _view(call, namespace, name, result.service)
     if spec.allow_from and (bare := mesh.without_sidecar(call.store.instances(namespace, name))):
@@ -118,7 +120,9 @@ async def delete(call: Call) -> web.StreamResponse:
     """Delete the settings of a service. 409 while it has instances, allowed callers or copies on several hosts."""
     names = call.service_in_path()
     if_revision = call.number("if_revision")
-    await active_host.check_change(call, Service(*names), if_revision)
+    move = await active_host.check_change(call, Service(*names), if_revision)
+    if move is not None and move.is_change:
+        if_revision = move.revision
     return await call.write_response(await call.write(DeleteService(*names, if_revision)), 204)
 
 

@@ -122,6 +122,8 @@ WAL_SUFFIX: Final = 17
 """The segments of the Raft log end in ``.wal``, because cleanup jobs delete ``*.log``."""
 HANDOVERS: Final = 17
 """A service can have no active host, in a promotion or a dispute. The state dates the choices after a rebuild."""
+STANDBY_COPIES: Final = 17
+"""The record of an agent says which of its container services are standbys."""
 RENEWAL_KEYS: Final = 17
 """The record of an agent has the digest of a key, with which its container process renews leases without it."""
 FLOOR: Final = 16

@@ -392,19 +392,47 @@ class Policy(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class Handover(msgspec.Struct, frozen=True):
-    """A promotion between its two steps. As an ``active_host`` it names no host, so every copy is inactive."""
+    """A promotion between its two steps. It is stored as the ``active_host``, and :func:`in_force` has its effect.
 
-    former: str
+    Its text is ``FORMER>SUCCESSOR``, followed by ``:HOST,HOST`` unless only the former host has to fence.
+
+    Args:
+        former: the ``active_host`` that comes back if the promotion is undone.
+        fencing: the hosts that must report the first step as installed.
+    """
+
+    former: str | None
     successor: str
+    fencing: tuple[str, ...]
 
     @classmethod
     def of(cls, active_host: str | None) -> Handover | None:
         """Return the handover that an ``active_host`` stands for, if any."""
-        former, separator, successor = (active_host or "").partition(">")
-        return cls(former, successor) if separator else None
+        former, separator, rest = (active_host or "").partition(">")
+        if not separator:
+            return None
+        successor, has_list, fencing = rest.partition(":")
+        return cls(former or None, successor, tuple(fencing.split(",")) if has_list else (former,))
 
     def __str__(self) -> str:
-        return f"{self.former}>{self.successor}"
+        text = f"{self.former or ''}>{self.successor}"
+        return text if self.fencing == (self.former,) else f"{text}:{','.join(self.fencing)}"
+
+
+def in_force(active_host: str | None) -> str | None:
+    """Return the value that decides which host gets calls. That of a handover names none, so every copy is inactive.
+
+    Only the successor of replicas needs no pause, because it has had calls all along.
+    """
+    handover = Handover.of(active_host)
+    return handover.successor if handover and handover.former in (None, REPLICATED) else active_host
+
+
+def named_hosts(active_host: str | None) -> list[str]:
+    """Return all hosts in an ``active_host``."""
+    if handover := Handover.of(active_host):
+        return sorted({*named_hosts(handover.former), handover.successor, *handover.fencing})
+    return [] if active_host is None or active_host == REPLICATED else active_host.split("|")
 
 
 def dispute(hosts: Iterable[str]) -> str:
@@ -415,7 +443,7 @@ def dispute(hosts: Iterable[str]) -> str:
 def contenders(active_host: str | None) -> list[str]:
     """Return the hosts of a :func:`dispute`, or none if an ``active_host`` is something else."""
     hosts = (active_host or "").split("|")
-    return hosts if len(hosts) > 1 else []
+    return hosts if len(hosts) > 1 and not Handover.of(active_host) else []
 
 
 class Service(msgspec.Struct, frozen=True, gc=False, array_like=True):
@@ -462,7 +490,7 @@ class Service(msgspec.Struct, frozen=True, gc=False, array_like=True):
     @property
     def sole_host(self) -> str:
         """The only host whose instances get calls, or an empty string if those of every host do."""
-        return "" if self.active_host in (None, REPLICATED) else str(self.active_host)
+        return "" if self.active_host in (None, REPLICATED) else str(in_force(self.active_host))
 
     @property
     def failover(self) -> tuple[str, ...]:

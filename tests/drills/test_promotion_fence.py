@@ -132,6 +132,44 @@ def test_cluster_settles_a_promotion_whose_node_has_died(shop, outcome):
     shop.wait_for(expected)
 
 
+@pytest.mark.long
+def test_replicas_come_back_if_one_cannot_fence(shop):
+    shop.n1.run("discovery service set db.shop --replicated --force")
+
+    with stopped([container_process(shop.worker)]):
+        refusal = shop.promote(shop.n1)
+
+    assert "worker has not confirmed" in refusal.stderr
+    assert shop.active_host() == "*"
+    shop.settle_on(shop.n1)
+
+
+@pytest.mark.long
+def test_share_gives_a_standby_the_calls_only_by_name_and_after_the_fence(shop):
+    def share(options=""):
+        return shop.n1.machine.shell(f"discovery project share wiki --yes {options}")
+
+    def wait_for_listing(text):
+        eventually(lambda: text in shop.n1.run("discovery project list | grep ^wiki || true"), TIMEOUT_S, text)
+
+    caller = up(shop.worker, "app.wiki")
+    wait_for_listing("worker (active")
+    up(shop.n1, "store.wiki", priority="1")
+    wait_for_listing("n1 (apart")
+    assert "has only a standby" in share().stderr
+
+    up(shop.worker, "store.wiki")
+    wait_for(caller, "store.wiki", shop.worker)
+    wait_for_listing("n1 (apart), worker (active")
+    with stopped([container_process(shop.worker)]):
+        assert "worker has not confirmed" in share("--active store=n1").stderr
+    wait_for(caller, "store.wiki", shop.worker)
+
+    share("--active store=n1").check_returncode()
+    assert call(caller, "store") == FAILED
+    wait_for(caller, "store.wiki", shop.n1)
+
+
 def test_close_names_the_host_that_has_not_installed_it(shop):
     shop.n1.run("discovery overlay open shop --to blog; discovery overlay open shop --to wiki")
     assert json.loads(shop.n1.run("discovery overlay close shop --to blog --json"))["pending_hosts"] == []

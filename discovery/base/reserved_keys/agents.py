@@ -139,9 +139,10 @@ class AgentInfo(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def at_level(self, level: int) -> AgentInfo:
         """Return what a cluster would store, so that the agent registers again once the level rises. 0 is unknown."""
-        if self.renewal and 0 < level < feature_levels.RENEWAL_KEYS:
-            return msgspec.structs.replace(self, renewal="")
-        return self
+        if not 0 < level < feature_levels.LEVEL:
+            return self
+        renewal = self.renewal if level >= feature_levels.RENEWAL_KEYS else ""
+        return msgspec.structs.replace(self, renewal=renewal, network=self.network and self.network.at_level(level))
 
     @property
     def position(self) -> Position:

@@ -13,13 +13,25 @@ PREFIX: Final = "consul/project/"  # NAMESPACE, which includes the environment
 CHOICES: Final = "consul/chosen/"  # NAMESPACE
 
 
-class Choices(msgspec.Struct, frozen=True):
-    """By service, the revision at which its ``active_host`` was last known to be chosen. It is a stored format.
+class Takeover(msgspec.Struct, frozen=True):
+    """A host's report of a ``promote --local``, with the revision at which it arrived. It is a stored format."""
+
+    host: str
+    revision: int
+
+
+class Choices(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What a host's memory of the active hosts is weighed against, by service. It is a stored format.
 
     Only a restored history has these records. The revisions of the history that it has lost are below its own.
+
+    Args:
+        revisions: that at which the ``active_host`` was last known to be chosen.
+        takeovers: those that have caused no dispute so far.
     """
 
     revisions: dict[str, int] = {}
+    takeovers: dict[str, Takeover] = {}
 
 
 def read(value: bytes) -> Project | None:

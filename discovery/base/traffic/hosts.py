@@ -12,7 +12,7 @@ from typing import Final, Literal, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from discovery.base import limits
+from discovery.base import feature_levels, limits
 from discovery.base.model import Instance, InstanceRecord
 from discovery.base.naming import sites
 from discovery.base.traffic import marks, reach
@@ -78,6 +78,13 @@ class HostNetwork(msgspec.Struct, frozen=True, omit_defaults=True):
     def has_containers(self) -> bool:
         """Whether the host is set up to run containers."""
         return bool(self.bridges) or self.has_overlay or self.tracks_containers
+
+    def at_level(self, level: int) -> HostNetwork:
+        """Return what a cluster at a feature level can store."""
+        if level >= feature_levels.STANDBY_COPIES:
+            return self
+        services = tuple(replace(each, is_standby=False) for each in self.container_services)
+        return replace(self, container_services=services)
 
 
 class AddressState(msgspec.Struct, frozen=True, omit_defaults=True):

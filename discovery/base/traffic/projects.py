@@ -76,6 +76,7 @@ class ContainerService(msgspec.Struct, frozen=True, omit_defaults=True):
         is_apart: it is a Compose service, but another host has the project, or none does. Without a name, it stands
             for a one-off container.
         is_replicated: a container is declared as a replica.
+        is_standby: all its containers are declared as standbys.
     """
 
     namespace: str
@@ -86,6 +87,7 @@ class ContainerService(msgspec.Struct, frozen=True, omit_defaults=True):
     networks: tuple[str, ...] = ()
     is_apart: bool = False
     is_replicated: bool = False
+    is_standby: bool = False
 
 
 class PrivateContainer(msgspec.Struct, frozen=True):

@@ -8,7 +8,7 @@ from discovery.base import limits, service_settings
 from discovery.base.access import mesh
 from discovery.base.errors import FieldError
 from discovery.base.feature_levels import HANDOVERS, LEVEL, NAMES
-from discovery.base.model import REPLICATED, Handover, Policy, Service, contenders, is_label, is_name
+from discovery.base.model import REPLICATED, Policy, Service, is_label, is_name, named_hosts
 from discovery.base.naming import sites
 from discovery.base.traffic.selection import TIERS
 from discovery.base.validation.address_rules import HOST_NAME_CHARS_MAX, address_list
@@ -102,10 +102,7 @@ def _check_service_address(spec: Service) -> list[FieldError]:
 def _check_active_host(spec: Service, level: int) -> list[FieldError]:
     if spec.active_host is not None and spec.namespace == "system":
         return [field_error("active_host", "must not be set in the namespace system")]
-    hosts = [spec.sole_host]
-    if level >= HANDOVERS:
-        handover = Handover.of(spec.active_host)
-        hosts = [handover.former, handover.successor] if handover else contenders(spec.active_host) or hosts
+    hosts = named_hosts(spec.active_host) if level >= HANDOVERS else [str(spec.active_host)]
     if spec.active_host not in (None, REPLICATED) and not all(map(is_name, hosts)):
         return [field_error("active_host", f"must be the name of a host, or {REPLICATED}", spec.active_host)]
     return []

@@ -6,6 +6,7 @@ from discovery.base.model import REPLICATED
 lazy from discovery.api.schema.responses.projects import ServiceHosts
 
 STILL_RUNS: Final = "An inactive copy keeps running its own work, and its host and its published ports still reach it."
+DISPUTE_CAUSES: Final = "after `promote --local` or a rebuild"
 _RETIRE: Final = "back up its data before you retire it (docs/guides/compose.md#retire-a-copy)"
 
 

@@ -17,6 +17,7 @@ from discovery.api.schema.responses.rivals import RivalView
 from discovery.api.schema.responses.selection import Selection, SelectionOutcome
 from discovery.api.schema.responses.services import ServiceView, SiteCount
 from discovery.base.conditions import Condition
+from discovery.base.model import in_force
 from discovery.base.reserved_keys.overlay_blocks import OverlayHosts
 from discovery.base.service_settings import RULES
 from discovery.base.traffic.name_servers import NameServer
@@ -219,7 +220,7 @@ class Facts:
     @property
     def active_host(self) -> str | None:
         """That setting of the service."""
-        return self.service.active_host if self.service else None
+        return in_force(self.service.active_host) if self.service else None
 
     @property
     def has_leader(self) -> bool:

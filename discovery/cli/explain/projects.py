@@ -105,7 +105,7 @@ def _about_active_host(facts: Facts) -> Iterator[Finding]:
         message = f"No instance gets calls while the service moves from {handover.former} to {handover.successor}."
         yield Finding("error", "active_host", message, "A leader finishes or undoes that promotion within 8 s.")
     elif hosts := contenders(active_host):
-        message = f"No instance gets calls, because after `promote --local` the copies on {brief(hosts)} may differ."
+        message = f"No instance gets calls, because the copies on {brief(hosts)} may differ {copies.DISPUTE_CAUSES}."
         yield Finding("error", "active_host", message, f"Remedy: {copies.dispute_remedy(name)}.")
     elif active_host not in (None, REPLICATED) and not (instances.has_active(facts) or any(about_lone_host(facts))):
         message = f"Only the instances on the active host {active_host} get calls, and it has none."

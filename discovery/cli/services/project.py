@@ -77,10 +77,17 @@ def show(as_json: bool, client: http.Client) -> None:
 @click.option(
     "--replicated", multiple=True, metavar="SERVICE", help="A service whose copies all get calls (repeatable)"
 )
+@click.option("--force", is_flag=True, help="Do not wait for the project's host to give up the services that it loses")
 @options.yes
 @options.client
 def share(
-    name: str, active: tuple[str, ...], replicated: tuple[str, ...], yes: bool, as_json: bool, client: http.Client
+    name: str,
+    active: tuple[str, ...],
+    replicated: tuple[str, ...],
+    force: bool,
+    yes: bool,
+    as_json: bool,
+    client: http.Client,
 ) -> None:
     """Let a project span hosts.
 
@@ -88,6 +95,7 @@ def share(
     a project before it exists. Otherwise, the command lists the hosts that have containers of that name, and asks.
 
     In a shared project, the first host that runs a service gets all its calls, unless it is replicated.
+    If --active takes a service from the project's host, that host must confirm it as in `discovery service promote`.
     """
     body = _choices(name, active, replicated)
     listing = decoding.read(client, PATH, ProjectList, consistency="strong")
@@ -96,7 +104,8 @@ def share(
         output.require_success(client.write("PUT", http.path("projects", name), body | {"dry_run": True}))
         lines = [f"The containers on these hosts will be one project, and reach each other: {brief(found.hosts)}"]
         _confirm([*lines, *_services(listing, name)], f"share {name}", yes)
-    output.require_success(client.write("PUT", http.path("projects", name), body))
+    target = http.with_query(http.path("projects", name), {"force": "true" if force else None})
+    output.require_success(client.write("PUT", target, body))
 
     listing = decoding.read(client, PATH, ProjectList, consistency="strong")
     services = [each for each in listing.services if each.namespace == name]

@@ -451,7 +451,8 @@ def _update(
         if "aliases" in changes and {"aliases", "all"}.isdisjoint(removed):
             _reject_lost_aliases(current.aliases if current else (), changes["aliases"])
         kept = _clearing(stored) if "all" in removed else stored
-        body = {key: value for key, value in kept.items() if key not in (*_READ_ONLY, *removed)} | dict(changes)
+        omitted = (*_READ_ONLY, *removed, "active_host")  # the server keeps that, and takes a given one for a choice
+        body = {key: value for key, value in kept.items() if key not in omitted} | dict(changes)
         revision = current.revision if current else 0
         query = {"if_revision": revision if if_revision is None else if_revision, "visible": visible}
         response = client.write("PUT", http.with_query(path, query | {"force": "true" if force else None}), body)

@@ -218,7 +218,7 @@ async def register(
     members = {member.id for member in registry.status().members}
     holder = find(registry.store, node.name)
     gone = None
-    network = agent.network
+    network = agent.network and agent.network.at_level(registry.level)
     if network is None and holder is not None and holder.id == id:
         network = holder.network  # an edge that has just started may not report it yet
     node = replace(node, network=network)

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from discovery.base import feature_levels
 from discovery.base.command import Delete, Put, SetService
 from discovery.base.errors import Conflict
-from discovery.base.model import REPLICATED, Handover, contenders, dispute, is_name
+from discovery.base.model import REPLICATED, dispute, is_name, named_hosts
 from discovery.base.naming.environments import namespace_in
 from discovery.base.reserved_keys import project_keys, service_addresses
 from discovery.base.reserved_keys.agents import stored_flags
@@ -126,20 +126,32 @@ class Projects(NamedTuple):
         is_decided = active_host is not None or request.service in project.unconfirmed
         return plan if is_decided else plan + self._activate(*names, host)
 
-    def record_takeover(self, host: str, namespace: str, service: str) -> Plan:
-        """Plan to record that a host has served its copy on its own operator's word. Another's copy may differ now."""
+    def record_takeover(self, host: str, namespace: str, service: str, level: int) -> Plan:
+        """Plan to record that a host has served its copy on its own operator's word. Another's copy may differ now.
+
+        Raises:
+            Conflict: the host has reported no copy so far.
+        """
         project = self.find(namespace)
-        active_host = self.store.active_hosts.get((namespace, service), host)
+        active_host = self.store.active_hosts.get((namespace, service))
         if project is None or not project.includes(host) or active_host == REPLICATED:
             return []
-        if handover := Handover.of(active_host):
-            others = [handover.former, handover.successor]
-        else:
-            others = contenders(active_host) or [active_host]
-        return self._activate(namespace, service, dispute([host, *others]))  # one host alone is no dispute
+        if active_host != host and host not in self.copies().get(namespace, {}).get(service, {}):
+            raise Conflict(f"{host} reports no container of {service}.{namespace}")
+        hosts = {host, *named_hosts(active_host)}
+        plan = self._activate(namespace, service, dispute(hosts))  # one host alone is no dispute
+        if len(hosts) == 1:
+            return [*remembered_hosts.note_takeover(self.store, level, namespace, service, host), *plan]
+        return [*plan, *remembered_hosts.note_choice(self.store, level, namespace, [service])]  # no memory ends it
 
     def share(self, namespace: str, chosen: Mapping[str, str], default_host: str = "") -> Plan:
-        """Plan to let a project span hosts. Raises Conflict.
+        """Plan to let a project span hosts, with the result of :meth:`shared_hosts`. Raises Conflict."""
+        active_hosts = self.shared_hosts(namespace, chosen, default_host)
+        project = self.find(namespace)
+        return self._shared(namespace, active_hosts) if project is None or project.host else []
+
+    def shared_hosts(self, namespace: str, chosen: Mapping[str, str], default_host: str = "") -> dict[str, str]:
+        """Return the active hosts that a request to share a project decides. Raises Conflict.
 
         Args:
             chosen: the active host of some services, or :data:`REPLICATED`.
@@ -150,7 +162,7 @@ class Projects(NamedTuple):
             if any(self.store.active_hosts.get((namespace, name)) != host for name, host in chosen.items()):
                 remedy = "use `discovery service promote`, or `discovery service set --replicated`"
                 raise Conflict(f"{namespace} is shared already: {remedy}")
-            return []
+            return dict(chosen)
         copies = services_in(self.copies().get(namespace, {}))
         choices = {name: self._choices(namespace, name, copies[name], project) for name in copies}
         if default_host and not any(default_host in hosts for hosts in choices.values()):
@@ -164,7 +176,7 @@ class Projects(NamedTuple):
         active_hosts = {}
         for name, hosts in choices.items():
             host = hosts[0] if len(hosts) == 1 else default_host
-            if host in hosts and not self._is_new_standby(namespace, name, host):
+            if host in hosts and not self._is_new_standby(namespace, name, host, copies[name].get(host)):
                 active_hosts[name] = host
             elif len(hosts) == 1 and name not in chosen:
                 raise Conflict(
@@ -178,13 +190,28 @@ class Projects(NamedTuple):
                 f"{namespace} has or had services on several hosts: {places}. Name the host that has the data with "
                 f"--active HOST or --active {undecided[0]}=HOST, or declare replicas with --replicated {undecided[0]}"
             )
-        return self._shared(namespace, active_hosts)
+        return active_hosts
 
-    def _is_new_standby(self, namespace: str, service: str, host: str) -> bool:
-        """Return whether a host has a standby that nobody has promoted."""
+    def taken_from_owner(self, namespace: str, active_hosts: Mapping[str, str]) -> dict[str, str]:
+        """Return those of the new active hosts that take a service from the host to which the project belongs."""
+        project = self.find(namespace)
+        if project is None or not project.host:
+            return {}
+        copies = self.copies().get(namespace, {})
+        taken = {}
+        for name, host in active_hosts.items():
+            record = self.store.service(namespace, name)
+            is_move = host not in (REPLICATED, project.host, record and record.spec.active_host)
+            if is_move and project.host in self._choices(namespace, name, copies[name], project):
+                taken[name] = host
+        return taken
+
+    def _is_new_standby(self, namespace: str, service: str, host: str, copy: ContainerService | None) -> bool:
+        """Return whether a host has a standby that nobody has promoted. A stopped or apart one has no instance."""
         specs = (record.spec for record in self.store.instances(namespace, service).values())
         priorities = [spec.priority for spec in specs if spec.agent.lower() == host]
-        return min(priorities, default=0) > 0 and self.store.active_hosts.get((namespace, service)) != host
+        is_standby = min(priorities) > 0 if priorities else copy is not None and copy.is_standby
+        return is_standby and self.store.active_hosts.get((namespace, service)) != host
 
     def _choices(
         self, namespace: str, service: str, copies: Mapping[str, ContainerService], project: Project | None
@@ -193,7 +220,7 @@ class Projects(NamedTuple):
         stored = self.store.active_hosts.get((namespace, service))
         if stored == REPLICATED or all(copy.is_replicated for copy in copies.values()):
             return [REPLICATED]
-        hosts = {*copies, stored}
+        hosts = {*copies, *named_hosts(stored)}
         if project is not None and service_addresses.find(self.store.key, namespace, service):
             hosts.add(project.host)  # it has run the service, and `down` keeps the volumes
         return sorted(filter(None, hosts))

@@ -75,6 +75,7 @@ def merged(services: Iterable[ContainerService]) -> tuple[ContainerService, ...]
         # The numbered names of replicas come last, because they can be many.
         aliases = sorted({*first.aliases, *service.aliases}, key=lambda name: (name[-1].isdigit(), name))
         hostnames = {*first.hostnames, *service.hostnames}
+        copies = [each for each in (first, service) if each.is_in_project or each.is_apart]
         by_name[service.namespace, service.name] = replace(
             first,
             is_in_project=first.is_in_project or service.is_in_project,
@@ -83,6 +84,7 @@ def merged(services: Iterable[ContainerService]) -> tuple[ContainerService, ...]
             networks=tuple(sorted({*first.networks, *service.networks})),
             is_apart=first.is_apart or service.is_apart,
             is_replicated=first.is_replicated or service.is_replicated,
+            is_standby=bool(copies) and all(each.is_standby for each in copies),
         )
     return tuple(by_name[name] for name in sorted(by_name))
 

@@ -50,9 +50,10 @@ class HostRoles(msgspec.Struct, frozen=True):
             taken=tuple(sorted({*self.taken, name})),
         )
 
-    def confirmed(self) -> HostRoles:
-        """Return the roles once a leader has heard of the taken services, and has named the active hosts."""
-        return replace(self, doubted=(), unverified=(), taken=())
+    def confirmed(self, *, has_recorded_taken: bool = True) -> HostRoles:
+        """Return the roles once a leader has named the active hosts. The taken services stay until it records them."""
+        taken = () if has_recorded_taken else self.taken
+        return replace(self, doubted=tuple(name for name in self.doubted if name in taken), unverified=(), taken=taken)
 
     @property
     def served_alone(self) -> tuple[str, ...]:
@@ -109,7 +110,11 @@ class HostRoles(msgspec.Struct, frozen=True):
         for service in services:
             if (service.is_in_project or service.is_apart) and self._is_apart(service):
                 yield ContainerService(
-                    service.namespace, service.name, is_apart=True, is_replicated=service.is_replicated
+                    service.namespace,
+                    service.name,
+                    is_apart=True,
+                    is_replicated=service.is_replicated,
+                    is_standby=service.is_standby,
                 )
             elif not service.is_apart:
                 yield service

@@ -36,6 +36,7 @@ def services_of(container: Container, options: Options) -> Iterator[ContainerSer
             is_in_project=True,
             aliases=tuple(sorted(aliases)),
             is_replicated=compose.is_replicated(container.labels),
+            is_standby=compose.is_standby(container.labels),
             hostnames=tuple(hostnames),
             networks=network_names(container.networks),
         )

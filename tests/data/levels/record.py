@@ -294,7 +294,8 @@ class Recorder:
         return c.SetService(settings, clears_service_address=self.pick(False, True))
 
     def active_host_command(self):
-        without_host = (">".join(AGENTS[:2]), "|".join(AGENTS), ">") if self.level >= feature_levels.HANDOVERS else ()
+        steps = (">".join(AGENTS[:2]), f"*>{AGENTS[0]}:{AGENTS[1]}", "|".join(AGENTS), ">")
+        without_host = steps if self.level >= feature_levels.HANDOVERS else ()
         settings = Service(*self.pick(*SERVICES), active_host=self.pick(None, REPLICATED, *AGENTS, *without_host))
         return c.SetService(settings, clears_active_host=self.pick(False, True))
 

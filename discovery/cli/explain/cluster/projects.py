@@ -3,7 +3,7 @@
 from collections.abc import Collection, Iterator
 
 from discovery.api.schema.responses.projects import ServiceHosts
-from discovery.base.model import Handover, contenders
+from discovery.base.model import Handover, contenders, in_force
 from discovery.base.text import brief
 from discovery.cli.explain import copies
 from discovery.cli.explain.cluster.facts import ClusterFacts, Finding
@@ -29,13 +29,13 @@ def _check_service(service: ServiceHosts, failed: Collection[str]) -> Iterator[F
         )
         yield Finding("problem", "", what, remedy)
 
-    active_host = service.active_host
+    active_host = in_force(service.active_host)
     if handover := Handover.of(active_host):
         what = f"sends no calls to {name} while it moves from {handover.former} to {handover.successor}"
         yield Finding("problem", "", what, "a leader finishes or undoes that promotion within 8 s")
         return
     if hosts := contenders(active_host):
-        what = f"sends no calls to {name}, because after `promote --local` its copies on {brief(hosts)} may differ"
+        what = f"sends no calls to {name}, because its copies on {brief(hosts)} may differ {copies.DISPUTE_CAUSES}"
         yield Finding("problem", "", what, copies.dispute_remedy(name))
         return
     is_running = any(copy.role == "active" and copy.status for copy in service.copies)

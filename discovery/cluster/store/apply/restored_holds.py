@@ -65,10 +65,10 @@ def keep_active_hosts(old: Tables, fresh: Tables, after: int) -> None:
         saved = project_keys.find(backup_keys.get, namespace)
         if project and saved and project.host not in ("", saved.host):  # it has been released since
             kept[namespace, name] = None
-    for (namespace, name), host in old.catalog.active_hosts.items():
+    for namespace, name in old.catalog.active_hosts:
         current = old.catalog.namespaces[namespace].services[name].record
         if current is not None and current.mod_revision > after:
-            kept[namespace, name] = host
+            kept[namespace, name] = current.spec.active_host
 
     for namespace, name in sorted(kept):
         state = fresh.catalog.find(namespace, name)

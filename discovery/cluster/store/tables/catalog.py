@@ -12,7 +12,7 @@ from typing import Any, Final
 import msgspec
 
 from discovery.base.mappings import add_counts
-from discovery.base.model import Change, Handover, Instance, InstanceRecord, Mirror, Service, ServiceRecord
+from discovery.base.model import Change, Handover, Instance, InstanceRecord, Mirror, Service, ServiceRecord, in_force
 from discovery.base.naming import sites
 from discovery.base.naming.zones import AliasIndex
 from discovery.base.reserved_keys import catalog_names
@@ -117,7 +117,7 @@ class Catalog:
         by_term: the instances by address, by certain metadata, and by the host names that ``hosted`` lacks.
         configured: the namespace and name of the services that have settings, as an ordered set.
         with_callers: those of them that have ``allow_from``.
-        active_hosts: the ``active_host`` of those that have one.
+        active_hosts: the ``active_host`` that is in force, of those that have one.
         handovers: those of them that are between the steps of a promotion.
         aliases: the service of each alias. It is derived from the settings, so snapshots do not contain it.
         mirrors: for each namespace that is mirrored, its mirror namespaces by site, in sorted order.
@@ -331,8 +331,8 @@ class Catalog:
         self.configured[owner] = None
         if spec.allow_from:
             self.with_callers.add(owner)
-        if spec.active_host is not None:
-            self.active_hosts[owner] = spec.active_host
+        if (active_host := in_force(spec.active_host)) is not None:
+            self.active_hosts[owner] = active_host
         if Handover.of(spec.active_host):
             self.handovers.add(owner)
         for alias in spec.aliases:

@@ -35,7 +35,7 @@ class Milestones:
             return change.kind == "delete" and change.name.startswith(openings.PREFIX)
         active_host = change.record.spec.active_host
         handover = Handover.of(active_host)
-        return self._host == (handover.former if handover else active_host)
+        return self._host in (handover.fencing if handover else [active_host])
 
     def begin(self, store: Store) -> Milestone:
         """Return a new milestone. Send it after the records of this state, or of a later one."""

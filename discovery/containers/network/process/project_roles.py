@@ -4,6 +4,8 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping
+from functools import partial
+from http import HTTPStatus
 from pathlib import Path
 from typing import Final
 
@@ -63,6 +65,7 @@ class ProjectRoles:
         self._without_primary: list[str] = []
         self._started_s = time.monotonic()
         self._error = ""
+        self._refusal = ""  # of the taken services
         self._woken = asyncio.Event()
 
     def offer(self, cluster: Roles) -> None:
@@ -97,7 +100,10 @@ class ProjectRoles:
         roles = self.saved.value
         if roles.doubted and self._error:
             yield _awaits_role([_dotted(name) for name in roles.doubted])
-        if roles.served_alone:
+        if self._refusal:
+            what = f"cannot tell the cluster of its `promote --local`: {self._refusal}"
+            yield Condition(CONDITION, what, "if you have removed that container, create it again there")
+        elif roles.served_alone:
             what = f"serves {brief(map(_dotted, roles.served_alone))} without the cluster, after `promote --local`"
             remedy = "keep the other copies down, and bring the cluster back; it may then ask you to choose a copy"
             yield Condition(CONDITION, what, remedy)
@@ -119,21 +125,15 @@ class ProjectRoles:
             self._woken.clear()
             if self._wanted or self._has_new_history or self.saved.value != self.saved.value.confirmed():
                 await self._ask()
-            await wait_for_event(self._woken, RETRY_S if self._error else None)
+            await wait_for_event(self._woken, RETRY_S if self._error or self._refusal else None)
 
     async def _ask(self) -> None:
         requests = sorted(self._wanted)[: limits.HOST_CONTAINER_SERVICES_MAX]
         known = self.saved.value.cluster
         saved = known if self._has_new_history else None
         body = msgspec.to_builtins({"requests": requests, "saved": saved})
-        if self.saved.value.taken:  # nodes of the previous release refuse the field
-            body["taken"] = self.saved.value.taken
         try:
-            target = path("agents", self.saved.value.host, "roles")
-            response = await self._client.send("PUT", target, body=body, timeout_s=TIMEOUT_S)
-            if not response.ok:
-                raise Unreachable(response.error_text())
-            current = msgspec.convert(response.value, Roles)
+            current = await self._send(body)
         except Unreachable as error:
             self._error = str(error)
             if time.monotonic() - self._started_s > LEADER_WAIT_S:
@@ -146,12 +146,25 @@ class ProjectRoles:
             self._has_new_history &= saved is None
             if current.history != self.saved.value.cluster.history or current.revision >= self._revision:
                 self._adopt(current)
-            self.saved.set(self.saved.value.confirmed())
+            self.saved.set(self.saved.value.confirmed(has_recorded_taken=not self._refusal))
         roles = self.saved.value
         self._sent = {
             each for each in self._wanted.intersection(requests) if roles.cluster.would_change(roles.host, each)
         }
         self._on_change()
+
+    async def _send(self, body: dict[str, object]) -> Roles:
+        """Send a request, with the taken services if the cluster accepts those. Raises Unreachable."""
+        roles = self.saved.value
+        put = partial(self._client.send, "PUT", path("agents", roles.host, "roles"), timeout_s=TIMEOUT_S)
+        taken = {"taken": roles.taken} if roles.taken else {}  # nodes of the previous release refuse the field
+        response = await put(body=body | taken)
+        self._refusal = response.error_text() if taken and response.status == HTTPStatus.CONFLICT else ""
+        if self._refusal:  # the other services must not wait for that
+            response = await put(body=body)
+        if not response.ok:
+            raise Unreachable(response.error_text())
+        return msgspec.convert(response.value, Roles)
 
     def _adopt(self, cluster: Roles) -> None:
         self._revision = cluster.revision

@@ -2,12 +2,14 @@
 
 import asyncio
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
 
 from discovery.base import feature_levels
 from discovery.base.command import SetService
+from discovery.base.errors import Unavailable
 from discovery.base.model import Service
 from discovery.cluster.registry import handovers
 from discovery.cluster.registry.agent_contacts import Lag
@@ -16,6 +18,7 @@ from harness.api.registry import MemoryRegistry
 from harness.api.server import serving
 from harness.commands import registration
 from harness.fakes.container_hosts import container, host
+from harness.waiting import until
 
 PATH = "/api/v1/namespaces/default/services/web"
 
@@ -38,13 +41,18 @@ class Fleet:
 
     @property
     def active_host(self):
-        return self.registry.store.active_hosts.get(("default", "web"))
+        record = self.registry.store.service("default", "web")
+        return record and record.spec.active_host
+
+    def served(self):
+        records = self.registry.store.instances("default", "web").values()
+        return sorted(each.spec.agent for each in records if each.spec.status == "ready")
 
     def store(self, active_host):
         self.registry.apply(SetService(Service("default", "web", active_host=active_host)))
 
-    async def promote(self, name, query=""):
-        return await self._client.request("PUT", PATH + query, {"active_host": name})
+    async def promote(self, name, query="", headers=None):
+        return await self._client.request("PUT", PATH + query, {"active_host": name}, headers)
 
 
 @pytest.fixture
@@ -82,12 +90,71 @@ async def test_promotion_is_undone_without_a_report(fleet, before):
     assert fleet.active_host == (before and before.partition(">")[0])
 
 
-async def test_replicas_end_without_a_pause_of_the_remaining_one(fleet):
-    fleet.store("*")
+@pytest.mark.parametrize("before", ["*", None])
+async def test_replicas_end_without_a_pause_of_the_remaining_one(fleet, monkeypatch, before):
+    monkeypatch.setattr(handovers, "FENCE_S_MAX", 30)
+    fleet.store(before)
+    fleet.stuck = {"h1"}
 
-    await fleet.promote("h2")
+    promoting = asyncio.create_task(fleet.promote("h2"))
+    await until(lambda: fleet.active_host != before)
+    assert fleet.served() == ["h2"]
 
-    assert fleet.history == ["*", "h2"]
+    fleet.stuck = set()
+    assert (await promoting).json["active_host"] == "h2"
+
+
+@pytest.mark.parametrize("before", ["h1", "h1|h2", "*", None])
+@pytest.mark.parametrize("repeat", ["same key", "h2", "h3"])
+async def test_repeat_during_the_wait_needs_the_fence_too(fleet, monkeypatch, before, repeat):
+    monkeypatch.setattr(handovers, "FENCE_S_MAX", 30)
+    fleet.store(before)
+    fleet.stuck = {"h1"}
+    revision = fleet.registry.store.service("default", "web").mod_revision
+    request = ("h2", f"?if_revision={revision}", {"Idempotency-Key": "k" * 20})
+    first = asyncio.create_task(fleet.promote(*request))
+    await until(lambda: len(fleet.history) > 1)
+
+    second = asyncio.create_task(fleet.promote(*request) if repeat == "same key" else fleet.promote(repeat))
+    await asyncio.wait([second], timeout=0.05)
+    monkeypatch.setattr(handovers, "FENCE_S_MAX", 0)
+
+    assert (await second).status == 409
+    assert (await first).status == 409
+    assert fleet.active_host == before
+
+
+@pytest.mark.parametrize("before", ["*", None])
+async def test_leader_brings_back_the_replicas_if_the_node_of_the_request_dies(fleet, monkeypatch, before):
+    fleet.store(before)
+    fleet.stuck = {"h3"}
+    with monkeypatch.context() as patch:
+        patch.setattr(handovers, "has_installed", Mock(side_effect=Unavailable("this node stops")))
+        await fleet.promote("h2")
+    keeper = handovers.HandoverKeeper(fleet.registry)
+
+    await keeper.work()
+    await asyncio.sleep(2 * handovers.FENCE_S_MAX)
+    await keeper.work()
+
+    assert fleet.active_host == before
+    assert fleet.served() == ["h1", "h2", "h3"]
+
+
+@pytest.mark.parametrize("value", ["h1", "h1>h2"])
+async def test_write_that_races_with_the_second_step_does_not_undo_it(fleet, monkeypatch, value):
+    fleet.store("h1>h2")
+    write = fleet.registry.write
+
+    async def write_after_the_keeper(command, **options):
+        monkeypatch.setattr(fleet.registry, "write", write)
+        await handovers.HandoverKeeper(fleet.registry).work()
+        return await write(command, **options)
+
+    monkeypatch.setattr(fleet.registry, "write", write_after_the_keeper)
+
+    assert (await fleet.promote(value)).status == 412
+    assert fleet.active_host == "h2"
 
 
 @pytest.mark.parametrize("cause", ["force", "old host", "old cluster"])
@@ -120,7 +187,7 @@ async def test_two_promotions_at_once_leave_the_host_of_one_that_has_succeeded(f
     assert fleet.active_host in [each.json["active_host"] for each in responses if each.status == 200]
 
 
-@pytest.mark.parametrize("value", ["h3>h2", "h2|h3"])
+@pytest.mark.parametrize("value", ["h3>h2", "*>h2:h3", "h2|h3"])
 async def test_client_cannot_write_a_handover_or_a_dispute(fleet, value):
     fleet.store("h1")
 

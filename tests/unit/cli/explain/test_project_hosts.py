@@ -3,19 +3,22 @@
 import asyncio
 import re
 import shlex
+from types import SimpleNamespace
 
 import msgspec
 import pytest
 from msgspec.structs import replace
 
-from discovery.base import limits
-from discovery.base.command import Deregister, Put, Revoke, Stage, Switch
-from discovery.base.model import Instance
+from discovery.base import feature_levels, limits
+from discovery.base.command import Deregister, Put, Revoke, SetService, Stage, Switch
+from discovery.base.model import Instance, Service
 from discovery.base.reserved_keys import service_addresses
 from discovery.base.reserved_keys.agents import SETTINGS_KEY, ClusterSettings, liveness_key
 from discovery.base.traffic import reach
 from discovery.base.traffic.projects import CallerGroup, ContainerService, PrivateContainer
 from discovery.base.traffic.roles import Project, Roles
+from discovery.cluster.registry import handovers
+from discovery.cluster.registry.agent_contacts import Lag
 from discovery.cluster.registry.agent_directory import AgentDirectory
 from discovery.cluster.registry.projects import Projects
 from discovery.cluster.store import Store
@@ -62,6 +65,20 @@ async def about_shop(site):
 def command_in(finding, word):
     [command] = [each for each in re.findall("`discovery (.*?)`", finding["remedy"]) if word in each]
     return shlex.split(command)
+
+
+@pytest.fixture
+def stuck(site, monkeypatch):
+    """The hosts that install nothing. The others report each revision at once."""
+    names = set()
+
+    async def lags():
+        revisions = dict.fromkeys(("h1", "h2"), site.registry.store.revision) | dict.fromkeys(names, 1)
+        return {name: Lag(0, 0, installed_revision=revision) for name, revision in revisions.items()}
+
+    monkeypatch.setattr(handovers, "FENCE_S_MAX", 0.02)
+    site.registry.agents = SimpleNamespace(lags=lags, claims=None)
+    return names
 
 
 @pytest.fixture
@@ -405,6 +422,65 @@ async def test_promotion_after_a_rebuild_counts_more_than_what_a_host_remembers(
     assert served(two_databases) == ["h1"]
 
 
+async def test_failed_promotion_after_a_rebuild_forgets_no_promotion(two_databases, stuck):
+    put_back = await rebuild_after_a_promotion(two_databases)
+    stuck.add("h1")
+    await two_databases.text("service", "promote", "db.shop", "--host", "h2", code=1)
+
+    await two_databases.client.request(*put_back)
+
+    assert served(two_databases) == ["h2"]
+
+
+@pytest.mark.parametrize(
+    "command", ["service promote db.shop --host h1", "project release shop --host h1 --yes"], ids=["promote", "release"]
+)
+async def test_choice_of_the_stored_host_after_a_rebuild_counts_too(two_databases, command):
+    put_back = await rebuild_after_a_promotion(two_databases)
+    await two_databases.text(*command.split())
+
+    await two_databases.client.request(*put_back)
+
+    assert served(two_databases) == ["h1"]
+
+
+async def test_rewrite_of_the_settings_after_a_rebuild_is_no_choice(two_databases):
+    put_back = await rebuild_after_a_promotion(two_databases)
+    body = {"active_host": "h1", "dns_ttl": 7}
+    assert (await two_databases.client.request("PUT", "/api/v1/namespaces/shop/services/db", body)).status == 200
+    await two_databases.text("service", "set", "db.shop", "--dns-ttl", "7s")
+
+    await two_databases.client.request(*put_back)
+
+    assert served(two_databases) == ["h2"]
+
+
+async def test_what_a_host_remembers_waits_for_a_promotion_that_the_leader_finishes(two_databases, stuck):
+    put_back = await rebuild_after_a_promotion(two_databases)
+    two_databases.registry.apply(SetService(Service("shop", "db", active_host="h3>h1:h2")))
+    assert (await two_databases.client.request(*put_back)).status == 503
+
+    await handovers.HandoverKeeper(two_databases.registry).work()
+
+    assert (await two_databases.client.request(*put_back)).status == 200
+    assert served(two_databases) == ["h1"]
+
+
+async def test_remembered_first_step_leaves_the_choice_to_a_host_that_has_seen_more(two_databases, stuck):
+    backup = two_databases.registry.store.snapshot()
+    seen = []
+    for active_host in ("h1>h2", "h1"):
+        two_databases.registry.apply(SetService(Service("shop", "db", active_host=active_host)))
+        seen.append(msgspec.json.encode({"saved": state(two_databases).roles("h1")}))
+    two_databases.registry.store = Store()
+    restore(two_databases.registry, backup)
+
+    for body, expected in zip(seen, ([], ["h1"]), strict=True):
+        await two_databases.client.request("PUT", "/api/v1/agents/h1/roles", body)
+        await handovers.HandoverKeeper(two_databases.registry).work()
+        assert served(two_databases) == expected
+
+
 async def test_edge_brings_back_a_promotion_outside_the_projects(site):
     await site.add([host(1)], *(replace(copy("db", number), meta=()) for number in (1, 2)))
     await site.text("service", "promote", "db.shop", "--host", "h1")
@@ -443,6 +519,92 @@ async def test_takeover_by_another_host_stops_both_copies_until_a_promotion(two_
     await two_databases.text(*command_in(problem, "promote")[:-1], "h2")
 
     assert served(two_databases) == ["h2"]
+
+
+@pytest.mark.parametrize("is_takeover_first", [True, False])
+async def test_takeover_and_a_lost_promotion_of_another_host_are_a_dispute(two_databases, is_takeover_first):
+    put_back = await rebuild_after_a_promotion(two_databases)
+
+    if is_takeover_first:
+        await report_takeover(two_databases, "h1")
+    await two_databases.client.request(*put_back)
+    if not is_takeover_first:
+        await report_takeover(two_databases, "h1")
+
+    assert state(two_databases).roles("h1").active_hosts["shop/db"] == "h1|h2"
+
+
+async def test_takeover_from_before_a_backup_disputes_no_later_promotion(two_databases):
+    await rebuild_after_a_promotion(two_databases)
+    await report_takeover(two_databases, "h1")
+    put_back = await rebuild_after_a_promotion(two_databases)
+
+    await two_databases.client.request(*put_back)
+
+    assert served(two_databases) == ["h2"]
+
+
+async def test_takeover_counts_only_once_the_host_reports_a_copy(two_databases):
+    await two_databases.add([with_services(3, "web")])
+
+    refusal = await two_databases.client.request("PUT", "/api/v1/agents/h3/roles", {"taken": ["shop/db"]})
+
+    assert refusal.status == 409
+    assert served(two_databases) == ["h1"]
+
+    await two_databases.add([with_services(3, "db")])
+    await report_takeover(two_databases, "h3")
+    assert served(two_databases) == []
+
+
+@pytest.fixture
+async def owned_database(shop):
+    """The project belongs to h1, and h2 has a `db` that is apart."""
+    await ask(shop, "h1", "db")
+    await shop.add([with_services(1, "db"), with_services(2, "db", is_apart=True)], copy("db", 1))
+    return shop
+
+
+@pytest.mark.parametrize("choice", ["db=h2", "h2"])
+async def test_share_changes_nothing_if_the_owner_does_not_fence_its_copy(owned_database, stuck, choice):
+    stuck.add("h1")
+
+    refusal = await owned_database.text("project", "share", "shop", "--yes", "--active", choice, code=1)
+
+    assert "h1 has not confirmed" in refusal.stderr
+    assert state(owned_database).find("shop") == Project("h1")
+    assert state(owned_database).roles("h1").active_hosts == {}
+
+
+@pytest.mark.parametrize(
+    ("stuck_host", "options", "active"),
+    [("h2", "--active h2", "h2"), ("h1", "--active h2 --force", "h2"), ("h1", "--active h1", "h1")],
+)
+async def test_share_waits_only_for_an_owner_that_loses_a_service(owned_database, stuck, stuck_host, options, active):
+    stuck.add(stuck_host)
+
+    await owned_database.text("project", "share", "shop", "--yes", *options.split())
+
+    assert state(owned_database).roles("h2").is_shared("shop")
+    assert state(owned_database).roles("h2").active_hosts == {"shop/db": active}
+
+
+@pytest.mark.parametrize("number", [1, 2], ids=["stopped", "apart"])
+async def test_share_knows_a_standby_that_is_not_registered(shop, number):
+    await ask(shop, "h1", "web")
+    await shop.add([with_services(number, "db", is_apart=number == 2, is_standby=True)])
+
+    refusal = await shop.text("project", "share", "shop", "--yes", code=1)
+
+    assert "has only a standby" in refusal.stderr
+
+
+async def test_standby_is_not_stored_until_all_nodes_are_upgraded(shop):
+    shop.registry.level = feature_levels.FLOOR
+
+    await shop.add([with_services(1, "db", is_standby=True)])
+
+    assert b"is_standby" not in shop.registry.store.key("consul/node/h1").value
 
 
 async def test_share_gives_a_standby_no_service_unasked(shop):

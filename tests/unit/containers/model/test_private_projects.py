@@ -1,17 +1,21 @@
 """The services, names and callers of private projects."""
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
-from discovery.base import limits
+from discovery.base import feature_levels, limits
 from discovery.base.model import is_name
+from discovery.base.reserved_keys.agents import AgentInfo
 from discovery.base.traffic.container_names import NO_PROJECT, UNKNOWN_PROJECT
-from discovery.base.traffic.hosts import FROM_HOST
+from discovery.base.traffic.hosts import FROM_HOST, HostNetwork
 from discovery.base.traffic.projects import CallerGroup, ContainerService
+from discovery.base.traffic.roles import Project, Roles
 from discovery.containers.model import address, compose
 from discovery.containers.model.container import Container, EngineNetwork, Network, parse_inspection
 from discovery.containers.model.desired import Options, desired_state
 from discovery.containers.model.host_names import EngineProjects, HostNames, bounded, exceeded_limits, merged
+from discovery.containers.model.host_roles import HostRoles
 from discovery.containers.model.private_projects import query_sources, services_of
 from discovery.containers.model.selection import Sources
 
@@ -108,6 +112,25 @@ def test_labeled_service_is_listed_only_in_an_environment():
 
     assert list(services_of(labeled, PRIVATE)) == []
     assert list(services_of(labeled, STAGING)) == [ContainerService("default", "api")]
+
+
+@pytest.mark.parametrize(("priorities", "is_standby"), [("1", True), ("12", True), ("0", False), ("10", False)])
+@pytest.mark.parametrize("owner", ["h1", "h2"])
+def test_host_reports_a_standby_if_all_its_containers_of_the_service_are(priorities, is_standby, owner):
+    roles = HostRoles(Roles(is_enforced=True, projects={"shop": Project(owner)}), "h1")
+    containers = [container(labels={"discovery.priority": priority}) for priority in priorities]
+
+    [service] = roles.reported(merged(service for each in containers for service in services_of(each, PRIVATE)))
+
+    assert service.is_standby == is_standby
+
+
+def test_edge_reports_no_standby_to_nodes_that_would_refuse_the_field():
+    network = HostNetwork(container_services=(ContainerService("shop", "db", is_standby=True),))
+    agent = AgentInfo("h1", "10.0.0.1", network=network)
+
+    assert agent.at_level(feature_levels.LEVEL) == agent
+    assert b"is_standby" not in msgspec.json.encode(agent.at_level(feature_levels.FLOOR))
 
 
 def test_names_of_many_replicas_do_not_displace_an_alias():

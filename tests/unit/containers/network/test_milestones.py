@@ -50,7 +50,9 @@ def test_old_process_or_history_proves_nothing(reported, installed):
     assert milestones.installed_revision(SimpleNamespace(history="h", revision=5)) == installed
 
 
-@pytest.mark.parametrize(("active_host", "count"), [("n1>n2", 1), ("n1", 1), ("n2>n1", 0), ("n2", 0)])
+@pytest.mark.parametrize(
+    ("active_host", "count"), [("n1>n2", 1), ("n1", 1), ("n2>n1", 0), ("n2", 0), ("*>n2:n1,n3", 1)]
+)
 def test_only_the_awaited_host_hurries_to_report(active_host, count):
     milestones, reports = Milestones("n1"), []
     milestones.on_awaited = lambda: reports.append(1)

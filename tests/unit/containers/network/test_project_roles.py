@@ -25,12 +25,15 @@ class Leader:
     def __init__(self):
         self.roles = None
         self.bodies = []
+        self.knows_copy = True
 
     async def send(self, method, path, body, timeout_s):
         self.bodies.append(body)
         if self.roles is None:
             raise Unreachable("no leader")
-        return SimpleNamespace(ok=True, value=msgspec.to_builtins(self.roles))
+        if body.get("taken") and not self.knows_copy:
+            return SimpleNamespace(ok=False, status=409, error_text=lambda: "n1 reports no container of db.blog")
+        return SimpleNamespace(ok=True, status=200, value=msgspec.to_builtins(self.roles))
 
 
 @pytest.fixture
@@ -69,3 +72,17 @@ async def test_new_history_is_adopted_only_after_the_cluster_has_got_the_saved_r
     await until(lambda: roles.saved.value.cluster.history == "second")
 
     assert leader.bodies[-1]["saved"]["revision"] == 10
+
+
+async def test_refused_takeover_is_repeated_and_holds_up_no_other_service(booted):
+    roles, leader = booted
+    roles.saved.set(roles.saved.value.taking("blog/db"))
+    leader.knows_copy = False
+    leader.roles = active_on("n1", 20)
+
+    await until(lambda: roles.saved.value.of(DB) == "active")
+    assert roles.saved.value.taken == ("blog/db",)
+    assert "no container of db.blog" in next(roles.conditions()).what
+
+    leader.knows_copy = True
+    await until(lambda: not roles.saved.value.taken)

@@ -63,6 +63,15 @@ def test_restore_does_not_bring_back_the_former_primary_or_owner(log):
     assert project_keys.find(log.store.key, "shop") == Project("n3")
 
 
+def test_restore_keeps_the_step_that_ends_the_replicas(log):
+    backup = log.store.snapshot()
+    activate(log, "*>n2:n1,n3")
+
+    restore(log, backup)
+
+    assert log.store.service("default", "web").spec.active_host == "*>n2:n1,n3"
+
+
 @pytest.mark.parametrize("seed", range(10))
 def test_no_event_serves_another_host(log, seed):
     choose = random.Random(seed).choice
