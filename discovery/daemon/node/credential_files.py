@@ -1,5 +1,6 @@
 """The files beside Raft's that a node puts back if they are deleted, because nothing else would write them again."""
 
+import threading
 from pathlib import Path
 from typing import Final
 
@@ -24,4 +25,4 @@ def hold(config: Config) -> HeldFiles:
     directory = Path(config.data_dir).absolute()
     paths = [Path(file).absolute() for file in configured if file]
     inside = [str(path.relative_to(directory)) for path in paths if path.is_relative_to(directory)]
-    return HeldFiles(Path(config.data_dir), [*_ALWAYS_NEEDED, *inside], [_OTHERS])
+    return HeldFiles(Path(config.data_dir), [*_ALWAYS_NEEDED, *inside], [_OTHERS], threading.Lock())

@@ -7,7 +7,6 @@ need not stay in the memory of the process.
 import contextlib
 import os
 import stat
-import threading
 from collections.abc import Collection, Sequence
 from pathlib import Path
 
@@ -21,15 +20,22 @@ class HeldFiles:
         needed: the names of the files whose loss is damage, once they have existed.
         patterns: glob patterns of others, which a command or an operator may delete. They come back only together with
             files that were lost at the same time.
+        mutex: a lock, if one thread may call :meth:`delete` while another checks the files.
     """
 
-    def __init__(self, directory: Path, needed: Collection[str] = (), patterns: Sequence[str] = ()) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        needed: Collection[str] = (),
+        patterns: Sequence[str] = (),
+        mutex: contextlib.AbstractContextManager[object] | None = None,
+    ) -> None:
         self._directory = directory
         self._needed = {directory / name for name in needed}
         self._patterns = patterns
         self._descriptors: dict[Path, int] = {}
         self._missing: set[Path] = set()
-        self._mutex = threading.Lock()  # a rotation deletes from another thread than the one that checks
+        self._mutex = mutex or contextlib.nullcontext()
 
     def damage(self) -> str:
         """Follow the files that were added, replaced or removed. Name a needed one that is gone, or return ""."""
