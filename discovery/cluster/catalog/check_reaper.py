@@ -2,7 +2,8 @@
 
 Every node runs a reaper, but only the leader's acts. It scans all checks when the node becomes leader, and then follows
 the applied changes. Each write is guarded by the revisions that it was decided on, so a concurrent check report wins.
-The leader measures how long a check has been critical: an election can lengthen that time but never shortens it.
+The leader measures how long a check has been critical, in lease time, because no report can pass while the cluster
+stalls. An election can lengthen that time but never shortens it.
 As in Consul, the time starts over when a client registers the check again.
 """
 
@@ -67,7 +68,7 @@ class CheckReaper(LeaderLoop):
         self._clock = clock
         # keys of checks and services to process; True also reconciles the check's instances
         self._due: dict[str, bool] = {}
-        # check key -> ((create revision, restarts), time when it was first seen critical, seconds until deregistration)
+        # check key -> ((create revision, restarts), lease time when first seen critical, seconds until deregistration)
         self._critical: dict[str, tuple[tuple[int, int], float, float]] = {}
         self._agents = FailedAgents()
         self._agents.load(registry.store, clock())
@@ -217,7 +218,7 @@ class CheckReaper(LeaderLoop):
         registration = check.create, check.restarts
         timed, since, _ = self._critical.get(key, (None, 0.0, 0.0))
         if timed != registration:
-            since = self._clock()
+            since = self._lead.now()
         self._critical[key] = (registration, since, check.deregister_after_ms / 1000)
 
     async def _remove_agent(self, name: str) -> None:
@@ -243,7 +244,7 @@ class CheckReaper(LeaderLoop):
             await agent_membership.give_up(self._registry, name, ACTOR)
 
     def _critical_too_long(self) -> Sequence[str]:
-        now = self._clock()
+        now = self._lead.now()
         return [key for key, (_, since, after_s) in self._critical.items() if now - since >= after_s]
 
     async def _remove(self, key: str) -> None:

@@ -1,5 +1,6 @@
 """A registry that applies commands directly to a store in memory."""
 
+import time
 from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import Any
@@ -40,7 +41,7 @@ class MemoryRegistry:
         self.samples: list[Any] = []
         self.fleet_samples: list[Any] = []
         self.conditions: list[Any] = []
-        self.lead = SimpleNamespace(ready=True, term=1, stalls=0, evicted=0)
+        self.lead = SimpleNamespace(ready=True, term=1, stalls=0, evicted=0, now=time.monotonic)
         samples = {0: (Sample("dns_queries_total", (), 5),)}
         self.hub = SimpleNamespace(
             killed=0,

@@ -60,7 +60,6 @@ class Leader:
     """The leader's reaper, with a clock that the test advances."""
 
     def __init__(self, registry: Any) -> None:
-        registry.lead = SimpleNamespace(ready=True, term=1)
         self.registry = registry
         self.now = 0.0
         self.reaper = CheckReaper(registry, lambda: self.now)

@@ -26,7 +26,6 @@ class Cluster:
     def __init__(self, registry, client):
         self.registry, self.n1 = registry, client
         self.h2, self.h3 = client.via("h2"), client.via("h3")
-        registry.lead = SimpleNamespace(ready=True, term=1)
         self.relocator = Relocator(registry)
 
     def set_level(self, level):

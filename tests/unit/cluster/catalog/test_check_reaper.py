@@ -28,7 +28,7 @@ def now() -> list[float]:
 
 @pytest.fixture
 def reaper(registry: Any, now: list[float]) -> CheckReaper:
-    registry.lead = SimpleNamespace(ready=True, term=1)
+    registry.lead = SimpleNamespace(ready=True, term=1, now=lambda: now[0])
     return CheckReaper(registry, lambda: now[0])
 
 
@@ -136,6 +136,22 @@ async def test_failed_deregistration_is_retried(
     interrupt(registry, no_leader)
     now[0] += 0.2
     assert not await reaper.try_work()
+    assert await reaper.try_work()
+    assert (await client.request("GET", f"{NATIVE}/web-1")).status == 404
+
+
+async def test_stall_of_the_cluster_does_not_count_as_critical_time(
+    client: Any, registry: Any, reaper: CheckReaper, now: list[float]
+) -> None:
+    await add_checked(client, DeregisterCriticalServiceAfter="5s")
+    assert await reaper.try_work()
+
+    now[0] += 60
+    registry.lead.now = lambda: now[0] - 60  # lease time has stood still
+    assert await reaper.try_work()
+    assert (await client.request("GET", f"{NATIVE}/web-1")).status == 200
+
+    now[0] += 5
     assert await reaper.try_work()
     assert (await client.request("GET", f"{NATIVE}/web-1")).status == 404
 

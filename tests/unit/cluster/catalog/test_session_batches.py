@@ -1,7 +1,6 @@
 """The sessions of many failed hosts end in batches, between which the leader marks expired checks."""
 
 import asyncio
-from types import SimpleNamespace
 
 import pytest
 
@@ -21,7 +20,6 @@ def expire(registry, ttl_ms):
 async def commits(client, registry):
     """Fail a host with many locks. Return a function that commits all waiting writes together, as Raft does."""
     registry.enable_agents()
-    registry.lead = SimpleNamespace(ready=True, term=1)
     edge = await client.add_edge("e1", "10.0.0.7")
     service = {"Name": "web", "Address": "10.0.0.8", "Check": {"TTL": "60s", "Status": "passing"}}
     assert (await client.remote("10.0.0.8").request("PUT", "/v1/agent/service/register", service)).status == 200

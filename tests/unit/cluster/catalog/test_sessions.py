@@ -27,7 +27,6 @@ from harness.scale import scaled
 
 @pytest.fixture
 def reaper(registry: Any) -> CheckReaper:
-    registry.lead = SimpleNamespace(ready=True, term=1)
     return CheckReaper(registry)
 
 
@@ -67,7 +66,6 @@ async def test_new_leader_releases_leftover_locks(client: Any, registry: Any) ->
     dead = await create(client, TTL="10s", LockDelay="0s", Behavior="delete")
     await put(client, "a", f"acquire={dead}")
     expire(registry, 20_000)
-    registry.lead = SimpleNamespace(ready=True, term=1)
     reaper = CheckReaper(registry)
     await reaper.start_term()
     assert await reaper.try_work()
@@ -132,7 +130,6 @@ async def test_invalid_lock_marker_is_harmless(client: Any, registry: Any, value
     await registry.write(Put("consul/lock/s/x", value))
     await registry.write(Put("consul/session/t", b"{"))
     await registry.write(Put("consul/lock/t/x", value))
-    registry.lead = SimpleNamespace(ready=True, term=1)
     reaper = CheckReaper(registry)
     await reaper.start_term()
     assert await reaper.try_work()

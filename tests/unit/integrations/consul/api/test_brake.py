@@ -1,7 +1,5 @@
 """``min_healthy`` holds back the expiry of Consul TTL checks and agents, but never an explicit failure report."""
 
-from types import SimpleNamespace
-
 import pytest
 
 from discovery.base.command import Evict
@@ -11,7 +9,6 @@ from discovery.cluster.catalog.check_reaper import CheckReaper
 @pytest.fixture(params=["default/services/web", "system/services/defaults"])
 async def expire(request, client, registry):
     """Set the brake, and return a function that expires all leases."""
-    registry.lead = SimpleNamespace(ready=True, term=1)
     reaper = CheckReaper(registry)
     assert (await client.request("PUT", f"/api/v1/namespaces/{request.param}", {"min_healthy": 0.5})).status == 201
 

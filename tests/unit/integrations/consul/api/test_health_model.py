@@ -1,7 +1,5 @@
 """Both APIs show one state for a Consul service, whichever of them changes it."""
 
-from types import SimpleNamespace
-
 import pytest
 
 from discovery.base import limits
@@ -23,7 +21,6 @@ class Host:
 
     def __init__(self, client, local, registry):
         self.client, self.local, self.registry = client, local, registry
-        registry.lead = SimpleNamespace(ready=True, term=1)
         self.reaper = CheckReaper(registry)
 
     async def agent(self, path, body=None, expected=200):
