@@ -21,6 +21,7 @@ from discovery.base.naming import environments
 from discovery.base.reserved_keys import overlay_blocks
 from discovery.base.reserved_keys.overlay_blocks import OverlayHost, OverlayHosts
 from discovery.base.system import host as this_host
+from discovery.base.system.resources import Shortage
 from discovery.base.system.state_file import StateFile
 from discovery.base.traffic import nat
 from discovery.cli.common import decoding, output
@@ -115,7 +116,7 @@ def behind_nat(daemon: LocalDaemon) -> Condition | None:
     hosts = _overlay_hosts(daemon)
     peers = [host for host in hosts if host.alive and host.name != daemon.config.id]
     peers.sort(key=lambda peer: peer.name != listed.node)
-    with contextlib.suppress(probes.NotPermitted):
+    with contextlib.suppress(probes.NotPermitted, Shortage):
         silent = asyncio.run(_silent(peers[:PROBED_PEERS_MAX]))
         return nat.condition(listed.node, source, daemon.address(), {peer.name: peer.address for peer in silent})
     return None

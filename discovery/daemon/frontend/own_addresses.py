@@ -13,7 +13,7 @@ from typing import Final
 
 from discovery.base.conditions import Condition
 from discovery.base.reserved_keys.agents import AgentInfo, is_loopback
-from discovery.base.system import atomic_file, host
+from discovery.base.system import atomic_file, host, resources
 from discovery.base.system.tasks import wait_for_event
 from discovery.cluster.store import Store
 
@@ -82,13 +82,20 @@ class AddressWatch:
             agent = self._describe()
             self.note(agent.address)
             self._noted.clear()
-            condition = diagnose(agent, [each for each in self._had if not host.has_address(each)], self._store())
-            if condition is not None and condition != self._condition:
-                logger.warning("a lost address is still in use: this host %s; %s", condition.what, condition.remedy)
-            self._condition = condition
+            with contextlib.suppress(resources.Shortage):  # the last result stands
+                self._compare(agent)
             if (had := self._had) != self._saved:
                 with contextlib.suppress(OSError):
                     content, temporary = "\n".join(had).encode(), self._path.with_suffix(".new")
                     await asyncio.to_thread(atomic_file.write, self._path, content, temporary=temporary)
                     self._saved = had  # an address may have been noted during the write
             await wait_for_event(self._noted, INTERVAL_S)
+
+    def _compare(self, agent: AgentInfo) -> None:
+        lost = [each for each in self._had if not host.has_address(each)]
+        if lost:
+            resources.require_spare_file()  # without one, every address seems lost
+        condition = diagnose(agent, lost, self._store())
+        if condition is not None and condition != self._condition:
+            logger.warning("a lost address is still in use: this host %s; %s", condition.what, condition.remedy)
+        self._condition = condition

@@ -18,6 +18,7 @@ from typing import Final, NamedTuple
 
 from discovery.base.conditions import Condition
 from discovery.base.reserved_keys.overlay_blocks import OverlayHost
+from discovery.base.system.resources import Shortage, detecting_shortage
 from discovery.base.system.tasks import wait_for_event
 from discovery.base.text import brief
 from discovery.base.traffic import nat
@@ -53,12 +54,12 @@ class NotPermitted(Exception):
 
 
 async def responds(peer: OverlayHost, copies: int = 1) -> bool:
-    """Return whether a peer's kernel answers through the tunnel. Raises :class:`NotPermitted`."""
+    """Return whether a peer's kernel answers through the tunnel. Raises :class:`NotPermitted` or Shortage."""
     return bool(await _largest_answered(peer, [TCP_IP_BYTES] * copies))
 
 
 async def measure(peer: OverlayHost) -> int:
-    """Return the size of the largest packet that reaches a peer, or 0. Raises :class:`NotPermitted`."""
+    """Return the size of the largest packet that reaches a peer, or 0. Raises :class:`NotPermitted` or Shortage."""
     if await _largest_answered(peer, [MTU, TCP_IP_BYTES]) == MTU:
         return MTU
     return await _largest_answered(peer, _SIZES)
@@ -85,7 +86,8 @@ async def _largest_answered(peer: OverlayHost, sizes: Sequence[int]) -> int:
 
 def _open_socket() -> socket.socket:
     try:
-        sock = socket.socket(socket.AF_INET, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.IPPROTO_TCP)
+        with detecting_shortage():  # a probe that was never sent says nothing about the peer
+            sock = socket.socket(socket.AF_INET, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.IPPROTO_TCP)
     except PermissionError as error:
         raise NotPermitted from error
     sock.setsockopt(socket.IPPROTO_IP, _IP_MTU_DISCOVER, _IP_PMTUDISC_PROBE)  # ignore the MTU of the route
@@ -166,7 +168,7 @@ class Probes:
                 await self._has_new_doubt.wait()
 
     async def _verify(self, peer: OverlayHost) -> None:
-        with contextlib.suppress(NotPermitted):
+        with contextlib.suppress(NotPermitted, Shortage):
             is_dead = not await responds(peer, COPIES_IN_DOUBT)
             if is_dead != (peer.name in self._dead):
                 self._dead ^= {peer.name}
@@ -198,6 +200,8 @@ class Probes:
                     logger.info("measured the MTU of the tunnel to a peer", extra={"peer": peer.name, "mtu": mtu})
         except NotPermitted:
             self._is_permitted = False
+        except Shortage:
+            return peer not in self.silent_peers  # the last result stands
         return True
 
     def conditions(self) -> Iterator[Condition]:

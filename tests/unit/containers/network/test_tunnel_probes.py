@@ -1,7 +1,8 @@
 """When the tunnel is probed, and what follows. ``tests/drills/test_overlay_kernel.py`` sends real probes."""
 
 import asyncio
-from unittest.mock import AsyncMock
+import errno
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 from msgspec.structs import replace
@@ -59,6 +60,23 @@ async def test_path_is_measured_at_once_and_then_only_when_due(monkeypatch, meas
 
     await run_rounds(monkeypatch, tunnel, 1)
     assert tunnel.path_mtus == {PEERS[0].block: 1500}
+
+
+async def test_probe_without_a_free_descriptor_says_nothing_about_the_peer(monkeypatch):
+    monkeypatch.setattr(probes, "INTERVAL_S", 0)
+    tunnel = probes.Probes()
+    tunnel.peers = PEERS[:1]
+    tunnel.doubt([PEERS[0].name])
+    no_socket = Mock(side_effect=OSError(errno.EMFILE, "Too many open files"))
+
+    with patch.object(probes.socket, "socket", no_socket):
+        tasks = [asyncio.create_task(tunnel.run()), asyncio.create_task(tunnel.verify_doubts())]
+        await until(lambda: no_socket.call_count > 2 * probes.FAILURES_MIN)
+        for task in tasks:
+            task.cancel()
+
+    assert tunnel.silent_peers == []
+    assert tunnel.dead_peers == []
 
 
 async def test_missing_capability_is_not_blamed_on_the_peers(monkeypatch):

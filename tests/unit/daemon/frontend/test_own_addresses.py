@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import os
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -14,6 +15,7 @@ from discovery.base.reserved_keys.agents import AgentInfo
 from discovery.cluster.store import Store
 from discovery.daemon.frontend import own_addresses
 from harness.api.registry import MemoryRegistry
+from harness.cluster.pressure import descriptor_limit
 from harness.waiting import until
 
 AGENT = AgentInfo("h4", "10.0.0.4")
@@ -51,6 +53,18 @@ async def test_address_that_was_lost_while_the_agent_was_down_is_reported(tmp_pa
         assert "set-address" in condition.remedy
         interfaces.add(AGENT.address)
         await until(lambda: not list(watch.conditions()))
+
+
+async def test_lack_of_descriptors_is_no_proof_of_a_lost_address(tmp_path: Path, interfaces: set[str]) -> None:
+    (tmp_path / own_addresses.FILE).write_text(AGENT.address)
+    watch = own_addresses.AddressWatch(tmp_path, lambda: AGENT, Store, lambda: False)
+
+    with descriptor_limit([os.getpid()]):  # the probe for the address fails, because it needs a socket
+        task = asyncio.create_task(watch.run())
+        await asyncio.sleep(0)
+    task.cancel()
+
+    assert list(watch.conditions()) == []
 
 
 async def test_address_that_is_noted_during_a_write_is_saved_at_once(tmp_path, interfaces, monkeypatch) -> None:
