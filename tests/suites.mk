@@ -15,7 +15,7 @@ HOSTS_FILE := $(call files,drills,compose_example)
 # The tests of a file share a worker, so a slow file that starts late would run alone at the end.
 SLOW_FILES := $(call files,drills,compose_example rolling_upgrade containers_secured containers dns_strangers private_projects_kernel) \
 	$(call files,integration,tutorial ui ui_pages kubernetes proxies) \
-	$(call files,drills,sync_cluster host_record service_files consul_sync agents failover slow_links) \
+	$(call files,drills,pressure_matrix sync_cluster host_record service_files consul_sync agents failover slow_links) \
 	$(call files,integration,join_command dns_forward cluster release_data mtls edge supervisor upgrade enroll)
 ORDERED_FILES := $(SLOW_FILES) $(filter-out $(SLOW_FILES),$(PROCESS_FILES))
 INTEGRATION := $(filter tests/integration/%,$(ORDERED_FILES))
@@ -25,7 +25,8 @@ LONG_PARTS := properties fleet faults hosts maintenance containers network packa
 LONG_properties := $(CPU_BOUND)
 LONG_fleet := $(call files,drills,fleet)
 LONG_faults := $(call files,drills,bootstrap clocks* disk* expiry_bound failover host_faults linearizable mass_expiry membership) \
-	$(call files,drills,network_faults power_loss read_storm recover* restore* stall transfer_ttls visibility watch*) \
+	$(call files,drills,frozen_disks network_faults power_loss pressure_matrix read_storm recover* restore*) \
+	$(call files,drills,stall transfer_ttls visibility watch*) \
 	$(call files,integration,cluster disk_bound quotas raft*)
 LONG_hosts := $(call files,drills,agents checks closed_ports dead_hosts edge_* holders host_record live_hosts open_files partitioned_hosts) \
 	$(call files,drills,service_files slow_links survived_cuts) \

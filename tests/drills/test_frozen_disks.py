@@ -81,6 +81,10 @@ def metrics(host: Host) -> dict[str, float]:
     return {name: float(value) for name, _, value in lines if not name.startswith("#")}
 
 
+def reports_blocked_log(host: Host) -> bool:
+    return any(each["name"] == "log" for each in host.request("GET", "cluster").json()["conditions"])
+
+
 def replace_worker(host: Host) -> None:
     """Kill the DNS worker, which makes the supervisor, the main process and the next worker log."""
     (worker,) = host.worker_processes()
@@ -88,6 +92,7 @@ def replace_worker(host: Host) -> None:
     eventually(lambda: set(host.worker_processes()) - {worker}, what="a new worker")
 
 
+@pytest.mark.long
 def test_edge_on_a_frozen_disk_keeps_its_instances_and_registers_new_ones(site: Site) -> None:
     with heartbeats(site.edge, register(site.edge, "web")), frozen_disk(site.edge_disk):
         replace_worker(site.edge)
@@ -102,12 +107,24 @@ def test_log_that_nobody_reads_stops_no_process_and_gets_its_lines_later(site: S
         replace_worker(site.node)
         eventually(lambda: not resolves(site.edge, "silent"), what="an expiry, which the node logs")
         eventually(lambda: resolves(site.node, "api"), what="an answer of the new worker")
+        eventually(lambda: reports_blocked_log(site.node), what="the condition")
         assert "dns-0 exited" not in site.log.text()
     eventually(lambda: "dns-0 exited" in site.log.text(), what="the supervisor's line")
+    eventually(lambda: not reports_blocked_log(site.node), what="the end of the condition")
 
 
 def test_frozen_disk_of_the_only_node_costs_the_clients_of_an_edge_no_lease(site: Site) -> None:
-    node, edge = site.node, site.edge
+    assert_freeze_costs_no_lease(site.node, site.edge, site.node_disk)
+
+
+@pytest.mark.long
+def test_frozen_disk_that_three_nodes_share_costs_the_clients_of_an_edge_no_lease(tmp_path: Path) -> None:
+    with ext4_disk(tmp_path / "nodes") as disk, contextlib.closing(SecuredCluster(disk, size=3)) as cluster:
+        cluster.start()
+        assert_freeze_costs_no_lease(cluster.node, cluster.join(folder=tmp_path), disk)
+
+
+def assert_freeze_costs_no_lease(node: Host, edge: Host, node_disk: Path) -> None:
     service = {"Name": "shop", "Address": "10.0.0.3", "Check": {"TTL": f"{TTL_S}s", "Status": "passing"}}
     session = edge.request("PUT", "/v1/session/create", {"TTL": f"{SESSION_TTL_S}s"}).json()["ID"]
     assert edge.request("PUT", f"/v1/kv/lock?acquire={session}", b"").json()
@@ -118,7 +135,7 @@ def test_frozen_disk_of_the_only_node_costs_the_clients_of_an_edge_no_lease(site
 
     with heartbeats(edge, register(edge, "cart"), *paths):
         register(edge, "dead")
-        with frozen_disk(site.node_disk):
+        with frozen_disk(node_disk):
             with contextlib.suppress(TimeoutError):
                 node.request("PUT", "kv/hangs", b"", timeout_s=1)
             throughout(lambda: resolves(node, "cart"), 14, "the instance")  # longer than the edge's own TTL

@@ -1,4 +1,4 @@
-"""Two copies of a database never take calls at once, whatever keeps the old host from fencing its copy."""
+"""A promotion waits for the old host's fence. test_pressure_matrix.py has the hosts that cannot install one."""
 
 import json
 import os
@@ -9,13 +9,12 @@ from typing import NamedTuple
 import pytest
 
 from harness.cluster.engine_hosts import TIMEOUT_S, Host, docker_on, hosts_with_engines
-from harness.cluster.pressure import full_process_table
 from harness.containers import namespace_projects as projects
 from harness.containers.engine_base import Container
 from harness.containers.namespace_projects import FAILED, call, container_process, stopped, up, wait_for
 from harness.waiting import eventually
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.system, pytest.mark.long, pytest.mark.timeout(300)]
 
 
 class Shop(NamedTuple):
@@ -81,40 +80,6 @@ def test_new_copy_gets_its_first_call_after_the_last_one_of_the_old_copy(shop):
         assert [each for each in calls if each.answer == old.machine.name and each.started_s > first_s] == []
 
 
-@pytest.mark.parametrize(
-    ("fault", "old"),
-    [
-        (stopped, "worker"),
-        (full_process_table, "n1"),
-        pytest.param(stopped, "n1", marks=pytest.mark.long),
-        pytest.param(full_process_table, "worker", marks=pytest.mark.long),
-    ],
-)
-def test_promotion_is_undone_if_the_old_host_cannot_fence(shop, fault, old):
-    old, new = (shop.n1, shop.worker) if old == "n1" else (shop.worker, shop.n1)
-    shop.settle_on(old)
-
-    with fault([container_process(old)]):
-        refusal = shop.promote(new)
-        shop.wait_for(old)
-
-    assert refusal.returncode == 1
-    assert "--force" in refusal.stderr
-    assert shop.active_host() == old.machine.name
-    assert shop.answers() == {old.machine.name}
-
-
-@pytest.mark.long
-def test_force_needs_no_fence(shop):
-    shop.settle_on(shop.worker)
-
-    with stopped([container_process(shop.worker)]):
-        shop.promote(shop.n1, "--force").check_returncode()
-
-        assert call(shop.callers[0], "db") == "n1"
-
-
-@pytest.mark.long
 @pytest.mark.parametrize("outcome", ["finished", "undone"])
 def test_cluster_settles_a_promotion_whose_node_has_died(shop, outcome):
     shop.settle_on(shop.worker)
@@ -180,7 +145,6 @@ def test_close_names_the_host_that_has_not_installed_it(shop):
     assert "worker has not installed" in result.stderr
 
 
-@pytest.mark.long
 def test_release_names_the_host_that_has_not_installed_it(shop):
     with stopped([container_process(shop.worker)]):
         result = shop.n1.machine.shell("discovery project release shop --host n1 --yes")

@@ -41,7 +41,7 @@ class Machine:
         self.environment = {"PATH": f"{PROGRAM.parent}:{os.environ['PATH']}", "HOME": str(folder / "home")}
         self._started: list[subprocess.Popen[bytes]] = []
         for directory in ("lib", "home"):
-            (folder / directory).mkdir(parents=True)
+            (folder / directory).mkdir(parents=True, exist_ok=True)  # a test may have mounted a disk there
         run(*network.prefix(number), "ip", "route", "add", "default", "via", f"{NETWORK}.254")
         unshare = ("unshare", "--uts", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc")
         boot = [*network.prefix(number), *unshare, "bash", "-ec", _BOOT, "boot", name, str(folder)]

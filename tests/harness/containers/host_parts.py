@@ -21,10 +21,11 @@ _CONTAINER_PROCESS: Final = "discovery overlay run --config /etc/discovery/disco
 
 
 class Parts:
-    """The two processes of a host that is set up. Their output goes to ``parts.log`` in the machine's folder."""
+    """The two processes of a host that is set up. Their output goes to ``log``, on the disk of their data."""
 
     def __init__(self, host: Host) -> None:
         self._host = host
+        self.log = host.machine.folder / "lib/parts.log"
         [self._daemon_command] = re.findall(r"(?m)^start +setsid (.+) </dev/null", host.output)
         first_process = container_process(host)
         os.kill(first_process, signal.SIGTERM)
@@ -38,7 +39,7 @@ class Parts:
         machine = self._host.machine
         enter = ["nsenter", f"--target={machine.first_process()}", "--mount", "--net", "--uts"]
         arguments = [*enter, "unshare", "--mount", "--mount-proc", "sh", "-c", f"exec {command}"]
-        with (machine.folder / "parts.log").open("ab") as log:
+        with self.log.open("ab") as log:
             return subprocess.Popen(arguments, env=machine.environment, stdout=log, stderr=log)  # noqa: S603
 
     def children(self, module: str = "") -> list[int]:

@@ -24,12 +24,12 @@ from harness.waiting import eventually
 
 FAILED: Final = "failed"
 _WGET: Final = f"busybox timeout 2 wget -qO- http://$name/ 2>/dev/null || echo {FAILED}"
-_NOW: Final = "$(busybox cut -d' ' -f1 /proc/uptime)"  # all machines of a test have the same clock
 
 
 class Call(NamedTuple):
-    """A call, with the name of the host that has answered, or :data:`FAILED`."""
+    """A call to a name, with the name of the host that has answered, or :data:`FAILED`."""
 
+    name: str
     started_s: float
     answer: str
     ended_s: float
@@ -76,16 +76,18 @@ def wait_for(container: Container, name: str, host: Host) -> None:
     eventually(lambda: call(container, name) == host.machine.name, TIMEOUT_S, f"{name} on {host.machine.name}")
 
 
-def steady_calls(*names: str) -> str:
-    """Return a script for :func:`up` that keeps calling some names."""
-    record = f'echo "{_NOW} $({_WGET}) {_NOW}" >>/tmp/calls'
-    return f"while sleep 0.05; do for name in {' '.join(names)}; do {record}; done; done"
+def steady_calls(*names: str, pause_s: float = 0.05) -> str:
+    """Return a script for :func:`up` that keeps calling some names. One that hangs does not delay the others."""
+    timed = f"read start _ </proc/uptime; answer=$({_WGET}); read end _ </proc/uptime"  # one clock for all machines
+    record = f'echo "$name $start ${{answer:-{FAILED}}} $end" >>/tmp/calls'
+    return f"for name in {' '.join(names)}; do while sleep {pause_s}; do {timed}; {record}; done & done; wait"
 
 
 def calls_of(container: Container) -> list[Call]:
     """Return the calls of :func:`steady_calls` since the last time."""
     lines = container.execute("sh", "-c", "touch /tmp/calls; busybox mv /tmp/calls /tmp/read; cat /tmp/read")
-    return [Call(float(start), answer, float(end)) for start, answer, end in map(str.split, lines.splitlines())]
+    records = map(str.split, lines.splitlines())
+    return [Call(name, float(start), answer, float(end)) for name, start, answer, end in records]
 
 
 def container_process(host: Host) -> int:
@@ -104,7 +106,8 @@ def stopped(pids: Sequence[int]) -> Iterator[None]:
         yield
     finally:
         for pid in pids:
-            os.kill(pid, signal.SIGCONT)
+            with contextlib.suppress(ProcessLookupError):  # a daemon kills a child that hangs
+                os.kill(pid, signal.SIGCONT)
 
 
 def _start_command(host: Host) -> str:
