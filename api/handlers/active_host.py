@@ -110,13 +110,15 @@ async def require_contact(call: Call, spec: Service, hosts: Collection[str]) -> 
     agents = call.app.agents
     with_agent = sorted(filter(agents.hosts.named, hosts))
     silent = [host for host in with_agent if host in call.store.suspect_hosts or not agents.is_alive(host)]
-    reporting = []
+    reporting, in_order = [], []
     if with_agent and not silent and isinstance(call.registry, NodeRegistry):
         read_lags = call.registry.agents.lags
         if call.registry.level >= feature_levels.HANDOVERS:
             lags = await read_lags()
             reporting = [host for host in with_agent if _must_report(call, host, lags.get(host, Lag()))]
-        silent = await silent_hosts([host for host in with_agent if host not in reporting], read_lags)
+            # One that says that it has no rules is refused without a pause in calls. If it recovers, it must report.
+            in_order = [host for host in reporting if not _has_no_rules(lags.get(host, Lag()))]
+        silent = await silent_hosts([host for host in with_agent if host not in in_order], read_lags)
     if silent:
         raise Conflict(
             f"{brief(silent)} cannot be reached, so the neighbors of {spec.name}.{spec.namespace} there can call it "
@@ -126,9 +128,7 @@ async def require_contact(call: Call, spec: Service, hosts: Collection[str]) -> 
 
 
 def _must_report(call: Call, host: str, lag: Lag) -> bool:
-    """Return whether to wait for a host's report. One that says that it has no rules is refused without a pause."""
-    if _has_no_rules(lag):
-        return False
+    """Return whether to wait for a host's report."""
     if lag.installed_revision is not None:
         return True
     agent = agent_membership.find(call.store, host)  # a daemon that has just started reports nothing yet

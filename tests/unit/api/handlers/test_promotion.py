@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from discovery.base import feature_levels
 from discovery.base.command import SetService
+from discovery.base.conditions import Condition
 from discovery.base.errors import Unavailable
 from discovery.base.model import Service
 from discovery.cluster.registry import handovers
@@ -88,6 +89,21 @@ async def test_promotion_is_undone_without_a_report(fleet, before):
     assert response.status == 409
     assert "h1 has not confirmed" in response.json["detail"]
     assert fleet.active_host == (before and before.partition(">")[0])
+
+
+async def test_host_whose_trouble_with_its_rules_has_just_ended_must_report_too(fleet):
+    fleet.store("h1")
+    fleet.stuck = {"h1"}
+    read_lags = fleet.registry.agents.lags
+    trouble = [{"h1": Lag(0, 0, (), (Condition("overlay", "cannot change its rules", "free processes"),), 1)}]
+
+    async def lags():
+        return trouble.pop() if trouble else await read_lags()
+
+    fleet.registry.agents.lags = lags
+
+    assert (await fleet.promote("h2")).status == 409
+    assert fleet.active_host == "h1"
 
 
 @pytest.mark.parametrize("before", ["*", None])
