@@ -119,7 +119,8 @@ def shut_down(host: Host, *, is_orderly: bool) -> None:
     process, supervisor = container_process(host), _supervisor(host)
     if not is_orderly:
         for pid in (process, supervisor, *descendants(supervisor)):
-            os.kill(pid, signal.SIGKILL)
+            with contextlib.suppress(ProcessLookupError):  # a child may end with its parent
+                os.kill(pid, signal.SIGKILL)
     for container in host.engine.containers():
         container.stop(timeout_s=0)
     if is_orderly:
