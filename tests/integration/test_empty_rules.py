@@ -71,6 +71,7 @@ def test_allow_from_needs_a_sidecar_and_status_names_instances_without_one(agent
     assert problems() == []
 
 
+@pytest.mark.system  # it needs the git history
 def test_stored_login_rule_without_a_condition_admits_nobody(tmp_path, keys):
     # No later release stores such a rule.
     with closing(Host("n1", tmp_path).install(source_of("0.11.0"))) as node:

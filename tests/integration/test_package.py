@@ -151,7 +151,7 @@ def packaged_files(wheel: Path) -> set[str]:
 
 def source_files() -> set[str]:
     places = {"discovery": "discovery", "dns": "discovery/dns", "api": "discovery/api"}
-    suffixes = (".py", ".typed", ".html", ".css", ".js", ".svg", ".service", ".binpb")
+    suffixes = (".py", ".typed", ".html", ".css", ".js", ".svg", ".service", ".conf", ".binpb")
     files = set()
     for top, package in places.items():
         for parent, folders, names in os.walk(ROOT / top):

@@ -3,8 +3,10 @@
 This module does without asyncio, because the supervisor and the DNS workers import it.
 """
 
+import contextlib
 import errno
 import signal
+import sys
 import threading
 from collections.abc import Callable
 from typing import Final
@@ -23,13 +25,14 @@ def start_thread(name: str, run: Callable[[], None]) -> bool:
 
     It takes no signals. Otherwise it would get those that the main thread blocks in order to keep them across an exec.
     """
-    previous = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
-    try:
-        threading.Thread(target=run, name=name, daemon=True).start()
-    except RuntimeError:
-        return False
-    finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, previous)
+    with contextlib.ExitStack() as stack:
+        if sys.platform != "win32":  # the client runs there too, without signal masks
+            previous = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+            stack.callback(signal.pthread_sigmask, signal.SIG_SETMASK, previous)
+        try:
+            threading.Thread(target=run, name=name, daemon=True).start()
+        except RuntimeError:
+            return False
     return True
 
 

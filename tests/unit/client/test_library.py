@@ -368,6 +368,7 @@ def test_client_needs_no_unix_or_server_module_and_deregisters_at_exit(server: A
             "base.syntax",
             "base.syntax.inputs",
             "base.system",
+            "base.system.disk_thread",
             "base.system.atomic_file",
             "base.system.host",
             "base.system.proc_sockets",
