@@ -158,6 +158,16 @@ def is_restart(record: InstanceRecord | None, command: Register, sender: Sender,
     return has_process and is_moved and (record.registrant or UNKNOWN).source not in ("", sender.source)
 
 
+def starts_afresh(record: InstanceRecord | None, command: Register, sender: Sender | None) -> bool:
+    """Return whether a registration without a status must not inherit that of the process before it.
+
+    That process may have been stopping, and can no longer remove the instance.
+    """
+    if record is None or sender is None:
+        return False
+    return is_restart(record, command, sender, replaces_status=record.spec.status_is_reported)
+
+
 def after_registration(
     old: InstanceRecord | None, rivals: tuple[Rival, ...], command: Register, sender: Sender, now_ms: int
 ) -> tuple[Registrant, tuple[Rival, ...]]:

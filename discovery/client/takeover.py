@@ -40,11 +40,14 @@ class Progress(NamedTuple):
 
 def decide(progress: Progress, holder: Mapping[str, Any], is_killed: bool) -> Literal["replace", "stand in", "wait"]:
     """Return what to do about the ``holder`` of the id, an instance as the API shows it."""
-    is_leaving = holder["status"] == DRAINING and not holder.get("holds")  # a hold is an operator's drain
-    if progress.has_started or is_killed or is_leaving:
+    if progress.has_started or is_killed or _is_leaving(holder):
         return "replace"
     may_serve = progress.listening != "no" or not progress.has_visible_ports or progress.running_s >= STAND_IN_AFTER_S
     return "stand in" if may_serve else "wait"
+
+
+def _is_leaving(holder: Mapping[str, Any]) -> bool:
+    return holder["status"] == DRAINING and not holder.get("holds")  # a hold is an operator's drain
 
 
 class Start:
@@ -99,6 +102,8 @@ class TakeoverState(RegistrationState):
         is_killed = bool(holder["lease"]) and self.start.was_killed(holder["lease"]["id"])
         action = decide(progress, holder, is_killed)
         if action == "replace":
+            if status is None and _is_leaving(holder):  # without a status, this process would inherit that one
+                self._body.setdefault("status", "ready")
             return (yield from self._register_if(holder["revision"], status))
 
         self.error = "another process has this id, and keeps it until this one has started or that one stops"

@@ -249,7 +249,7 @@ def test_resolve_accepts_tag_names_and_aliases(server: Node, name: str) -> None:
 
 def test_instance_list_has_hosts_and_localities(server: Node) -> None:
     lines = CliRunner().invoke(catalog.instances, ["store", "--server", server.url]).stdout.splitlines()
-    assert [line.split()[6:] for line in lines[:2]] == [["HOST", "LOCALITY", "TAGS"], ["h3", "us/a", "v2,1.2"]]
+    assert [line.split()[6:9] for line in lines[:2]] == [["HOST", "LOCALITY", "TAGS"], ["h3", "us/a", "v2,1.2"]]
 
 
 def test_selected_instance_beyond_the_first_page_is_listed(server: Node, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -77,8 +77,7 @@ def _register(before: Row, command: Register, committed: InstanceRecord | None, 
     previous = None if before.entry is None else before.entry.instance
     old = None if previous is None else holds.own(previous.spec)
     sender = command.sender
-    starts_afresh = sender is not None and holders.is_restart(previous, command, sender, replaces_status=False)
-    if old is not None and not command.status_given and not starts_afresh:
+    if old is not None and not command.status_given and not holders.starts_afresh(previous, command, sender):
         spec = replace(spec, status=old.status)
     spec = checked.after_registration(spec, old, asks_for_status=command.status_given)
     copied_lease = 0 if before.copy is None else before.copy.lease

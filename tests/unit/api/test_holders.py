@@ -472,6 +472,13 @@ async def test_successor_without_a_status_does_not_inherit_that_of_a_stopping_pr
     assert registry.answers() == [f"{NEW}:8080"]
 
 
+async def test_successor_on_the_same_host_does_not_inherit_a_reported_drain(client, registry):
+    lease = (await client.register(ID, port=80)).json["lease"]["id"]
+    await client.request("PUT", f"{PATH}/status?lease={lease}", {"status": "draining"})
+    await client.register(ID, port=81)
+    assert registry.answers() == ["10.0.0.7:81"]
+
+
 async def test_registrar_moves_an_unready_instance_back(client):
     for address in (OLD, NEW, OLD):
         await client.remote(THIRD).register(ID, address=address, status="not_ready")

@@ -27,7 +27,7 @@ from discovery.base.command import (
     SetStatus,
 )
 from discovery.base.errors import FieldError
-from discovery.base.holders import is_restart
+from discovery.base.holders import is_restart, starts_afresh
 from discovery.base.model import Instance, InstanceRecord, Registrant, Service, ServiceRecord, lease_text
 from discovery.base.traffic import checked, marks, placement, removals
 from discovery.base.traffic.holds import NO_INTENT, Intent, own
@@ -217,10 +217,7 @@ def resolve_spec(
 
 def _inherit(ctx: ApplyContext, command: Register, spec: Instance, record: InstanceRecord) -> Instance:
     """Return a registered instance with what it keeps of the one that it replaces."""
-    sender = holders.sender_of(ctx, command)
-    # The process before may have been stopping, and can no longer remove the instance.
-    has_restarted = sender is not None and is_restart(record, command, sender, replaces_status=False)
-    if not command.status_given and not has_restarted:
+    if not command.status_given and not starts_afresh(record, command, holders.sender_of(ctx, command)):
         is_takeover = record.spec.mirror is not None and spec.mirror is None  # the source's status no longer applies
         stored = ctx.own(record.spec)
         if stored.status != spec.status and not is_takeover:
