@@ -109,6 +109,14 @@ def test_stand_in_does_not_undo_the_drain_of_an_operator():
     assert [each["status"] for each in second.instances.values()] == ["draining", "not_ready"]
 
 
+def test_successor_of_a_leaving_process_asks_for_its_own_status():
+    second = Second(random.Random(0), has_ports=False, holder=LIVE | {"status": "draining"})
+    steps = second.state.advance()
+    next(steps)
+    request = steps.send(Response(200, {}, json.dumps(LIVE | {"status": "draining"}).encode(), ""))
+    assert json.loads(request.body)["status"] == "ready"
+
+
 def test_own_listener_counts_only_on_a_registered_port():
     with socket.create_server(("127.0.0.1", 0)) as listener, socket.socket() as bound:
         bound.bind(("127.0.0.1", 0))
