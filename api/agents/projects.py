@@ -113,8 +113,10 @@ async def share(call: Call) -> web.StreamResponse:
     _require_adoption(before, f"share {name}")
     active_hosts = before.shared_hosts(name, chosen, default_host)
     if not fields.get("dry_run"):
+        successors = unfenced(before)
+        project = before.find(name)
         # The other hosts' copies stay apart meanwhile, so a failure changes nothing for them.
-        if (successors := unfenced(before)) and (project := before.find(name)):
+        if successors and project:
             try:
                 await promotion.take_from(call, project.host, name, successors)
             except PreconditionFailed:
