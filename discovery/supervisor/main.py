@@ -43,6 +43,7 @@ from discovery.supervisor.sockets import Sockets, adopt, effective_config, keep_
 logger: Final = logging.getLogger(__name__)
 
 SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR2, signal.SIGCHLD)
+LAG_INTERVAL_S: Final = 1.0  # a shorter stall can pass between two timers, and is not measured
 REPORT_INTERVAL_S: Final = 3.0
 START_WAIT_S: Final = 10.0  # how long a node that cannot serve DNS may hold up the boot, once it has read its disk
 DRAIN_TIMEOUT_S: Final = 20.0  # for the leadership transfer and requests in flight
@@ -165,6 +166,7 @@ class Supervisor:
         self._preflight: upgrade.Preflight | None = None
         self._rollout: upgrade.Rollout | None = None
         self._lag = LoopLag()
+        self._lag_due = time.monotonic()
         self._rotation = DiskThread("log rotation")
         self._phase = "running"
         self._deadline: float | None = None
@@ -210,7 +212,9 @@ class Supervisor:
         return self._phase == "stopping" and not self._children.running()
 
     def _publish_metrics(self) -> None:
-        self._lag.note(self._watchdog.due, time.monotonic())
+        now = time.monotonic()
+        self._lag.note(self._lag_due, now)
+        self._lag_due = now + LAG_INTERVAL_S
         self._launcher.liveness.publish(self._lag.seconds, log.queue.dropped)
 
     def _rotate_log(self) -> None:
@@ -220,7 +224,7 @@ class Supervisor:
     # Timers
 
     def _timeout_s(self) -> float:
-        deadlines = [self._watchdog.due]
+        deadlines = [self._watchdog.due, self._lag_due]
         deadlines += [child.due for child in self._children.all() if child.due is not None]
         deadlines += [
             at for at in (self._deadline, self._stop_node_at, self._children.udp_keeper.deadline) if at is not None
