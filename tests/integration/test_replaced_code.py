@@ -5,6 +5,8 @@ import signal
 import subprocess
 import sys
 
+import pytest
+
 from discovery import mounts
 from discovery.api import routes
 from harness.cluster.cli import run_cli
@@ -74,6 +76,7 @@ def test_node_and_edge_load_nothing_after_they_have_started(tmp_path, monkeypatc
     assert (tmp_path / "replaced").read_text() == ""
 
 
+@pytest.mark.system
 def test_container_process_of_the_previous_release_finds_the_probe_that_it_loads_late(tmp_path):
     """That is ``discovery.system.dns_probe``."""
     script = f"""
