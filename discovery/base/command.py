@@ -9,7 +9,7 @@ A *history* is the ID of one sequence of revisions; a bootstrap, restore or reco
 of an instance is the lease with which its client registered it.
 """
 
-from operator import attrgetter
+from operator import attrgetter, itemgetter
 from typing import Annotated, Final, Literal
 
 import msgspec
@@ -621,22 +621,28 @@ SINCE_FIELD: Final[dict[type, tuple[tuple[str, int], ...]]] = {
     ReportChecks: (("is_extended", feature_levels.AGENTS),),
 }
 """Fields added to existing command types, and the level required when such a field is not 0 or empty."""
-# Reversed, so that the highest level comes first. If that field is set, the others need not be read.
+# The highest level comes first. If that field is set, the others need not be read.
 _FIELD_LEVELS: Final = {
-    kind: tuple((attrgetter(field), level) for field, level in reversed(fields)) for kind, fields in SINCE_FIELD.items()
+    kind: tuple((attrgetter(field), level) for field, level in sorted(fields, key=itemgetter(1), reverse=True))
+    for kind, fields in SINCE_FIELD.items()
 }
 
 
-def format_level(command: Command) -> int:
+def format_level(command: Command, at_least: int = feature_levels.BASE) -> int:
     """Return the feature level that introduced the command's type and the fields that it uses.
 
     Below that level, ``apply`` ignores the command. A value that a later level allows in an existing field is a
     different case: ``apply`` stores a validation failure for it.
+
+    Args:
+        at_least: the lowest result. Pass the cluster's level, so that the fields which it allows are not read.
     """
     kind = type(command)
-    needed = SINCE.get(kind, feature_levels.BASE)
+    needed = max(at_least, SINCE.get(kind, at_least))
     for value_of, level in _FIELD_LEVELS.get(kind, ()):
-        if level > needed and value_of(command):
+        if level <= needed:
+            break
+        if value_of(command):
             needed = level
     if isinstance(command, Stage):
         return max(needed, command.level)

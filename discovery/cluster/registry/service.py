@@ -415,7 +415,7 @@ class Registry:
         level = self.level
         if level < feature_levels.FLOOR:
             timeout_s = await self._wait_for_floor(timeout_s)
-        if (needed := format_level(command)) > level:
+        if (needed := format_level(command, level)) > level:
             require_level(raft.status(), needed)
         data = encode(command, idempotency, actor)
         if len(data) > limits.COMMAND_BYTES_MAX:

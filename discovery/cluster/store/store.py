@@ -223,7 +223,7 @@ class Store:
         envelope = commands.decode(command)
         if isinstance(envelope, Failure):
             return Outcome(envelope)
-        needed = commands.format_level(envelope.command)
+        needed = commands.format_level(envelope.command, meta.level)
         if needed > meta.level:
             # Behave like a version that does not know this command: change nothing, not even the log time.
             return Outcome(Failure("invalid_input", f"needs feature level {needed}, the cluster is at {meta.level}"))

@@ -145,7 +145,7 @@ class HostRecord:
         name = row.name
         old = self.row(name)
         row = transitions.tidied(row)
-        has_changed = row.lasting_fields != old.lasting_fields
+        has_changed = row.differs_from(old)
         if has_changed:
             self.version += 1
         if row.is_doubted != old.is_doubted or (has_changed and row.is_doubted):

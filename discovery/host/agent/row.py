@@ -129,7 +129,7 @@ class Row(msgspec.Struct, frozen=True, omit_defaults=True):
         """Whether the host has nothing to show or to send for it."""
         if self.is_doubted or self.lost_hold is not None:
             return False
-        return all(result.source in ("store", "host") for result in self.results.values())
+        return not self.results or all(result.source in ("store", "host") for result in self.results.values())
 
     @property
     def is_withdrawn(self) -> bool:
@@ -154,11 +154,15 @@ class Row(msgspec.Struct, frozen=True, omit_defaults=True):
         """Whether the agent has accepted a deregistration or a failing report that the registry lacks."""
         return self.is_withdrawn or any(result.is_unreported_failure for result in self.results.values())
 
+    def differs_from(self, old: Row) -> bool:
+        """Return whether it has a change that must be shown and saved. A repeated request makes none."""
+        # Most changes are to these two, and the rest takes longer to compare.
+        return (self.copy, self.proof) != (old.copy, old.proof) or self._lasting_fields != old._lasting_fields
+
     @property
-    def lasting_fields(self) -> object:
-        """The fields whose change must be shown and saved. A repeated request changes none of them."""
+    def _lasting_fields(self) -> object:
         results = [(id, result.status, result.source == "pending") for id, result in self.results.items()]
-        stored = self.copy, self.history, self.created, self.proof, self.undo, self.lost_hold
+        stored = self.history, self.created, self.undo, self.lost_hold
         observed = results, self.is_stopped, self.is_served, self.is_distrusted
         removal = self.must_remove, self.stop, self.own_removal, self.revision
         declared = self.declared, self.write_proof, self.sent, self.is_new_process, self.is_status, self.is_conditional

@@ -13,11 +13,11 @@ BUDGETS = {
     "heartbeat": 185,
     "list": 73,
     "key write": 364,
-    "registration": 694,
+    "registration": 690,
     "Consul health list": 83,
     "Consul KV put": 407,
     "Consul TTL update": 542,
-    "Consul catalog registration": 930,
+    "Consul catalog registration": 910,
     "DNS cache hit": 4,
     "DNS cache miss": 38,
 }
