@@ -29,6 +29,7 @@ from discovery.base.traffic import holds
 from discovery.base.traffic.health import Hold, hold_of
 from discovery.cluster.catalog import agent_membership, check_plan, service_plan
 from discovery.cluster.catalog.check_definition import require_own_targets, targets_are_limited
+from discovery.cluster.catalog.checks import redaction
 from discovery.cluster.catalog.fields import ConsulError
 from discovery.cluster.catalog.parsing import ServiceRegistration
 from discovery.cluster.catalog.planner import CatalogPlan
@@ -85,6 +86,8 @@ async def apply(
     Raises:
         RegistryError, ConsulError: as for a registration.
     """
+    if correction.action == "restore" and _lacks_secrets(correction.entry):
+        raise Conflict("this host lacks the secrets of one of the checks; register the service again")
     await registry.barrier()
     try:
         if correction.name.kind == "instance":
@@ -145,6 +148,14 @@ async def keep_hold(registry: ServedRegistry, correction: Correction, agent: str
                 check_plan.put_check(catalog, maintenance)
 
     await CatalogWriter(registry, actor).run(plan)
+
+
+def _lacks_secrets(entry: Entry) -> bool:
+    """Return whether an entry has placeholders, which a check would send to its target."""
+    native = None if entry.instance is None else entry.instance.spec.checks
+    if native is not None and any(map(redaction.has_hidden_values, native.items)):
+        return True
+    return any(redaction.has_hidden_fields(check.definition) for check in entry.checks if check.agent)
 
 
 def _needs_permission(correction: Correction) -> bool:

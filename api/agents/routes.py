@@ -4,6 +4,7 @@ from typing import Final
 
 from discovery.api.agents import (
     check_results,
+    check_secrets,
     container_leases,
     corrections,
     hold_effect,
@@ -93,6 +94,18 @@ ROUTES: Final = (
             responses={200: check_results.Receipt},
             permission="register",
             scope="each",
+        ),
+    ),
+    Route.of(
+        "agent_check_secrets",
+        "/api/v1/agents/{name}/checks/secrets",
+        POST=Endpoint(
+            check_secrets.post,
+            body=check_secrets.BODY,
+            responses={200: check_secrets.CheckDefinitions},
+            permission="register",
+            scope="each",
+            facts=[Fact.CHANGES_NO_STATE, Fact.NEEDS_NO_LEADER],
         ),
     ),
     Route.of(

@@ -44,6 +44,7 @@ from discovery.base.errors import Conflict, Forbidden, NotApplied, Overloaded, S
 from discovery.base.model import Token, lease_text
 from discovery.base.reserved_keys.agents import TTL_MS
 from discovery.base.system import resources
+from discovery.cluster.feed.edge_frames import TOKEN_REQUIRED_HEADER
 from discovery.cluster.registry.served import ServedRegistry
 from discovery.cluster.registry.topics import ANYTHING
 from discovery.host.agent.loop import AgentLoop
@@ -186,7 +187,7 @@ class Forwarder:
         is_agent = not is_relayed(call) and await self._is_agent(call)
         is_renewal = Fact.CHANGES_NO_STATE in call.facts or Fact.REPORTS_CHECK in call.facts
         has_key = call.has_idempotency_key and Fact.HONORS_IDEMPOTENCY_KEY in call.facts
-        is_watch = call.route == "watch"
+        is_watch = call.route in ("watch", "feed")
         blocks = _blocks(call)
         is_quick_key_read = (Fact.SHOWS_KEYS in call.facts or is_watch) and not blocks
         attempt_s = RENEWAL_ATTEMPT_S if is_renewal else ATTEMPT_TIMEOUT_S
@@ -420,6 +421,8 @@ def _relay(call: Call, reply: Reply) -> web.Response:
 async def _relay_stream(call: Call, reply: Reply, source: aiohttp.ClientResponse) -> web.StreamResponse:
     response = call.responses.stream("", {})
     response.headers.update(_relayed_headers(reply))
+    if TOKEN_REQUIRED_HEADER in response.headers and call.app.rejects_anonymous_reads():
+        response.headers[TOKEN_REQUIRED_HEADER] = "true"  # the edge that reads this feed inherits this one's policy
     complete = False
     try:
         with contextlib.suppress(aiohttp.ClientError, OSError):

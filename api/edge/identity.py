@@ -119,6 +119,8 @@ class Identity:
             headers = self.own_description(caller.address, caller.place, caller.agent)
         else:
             headers = self.own_description(caller.address if is_host_name(caller.origin) else caller.origin, "remote")
+        if call.route == "feed":  # its content depends on the release of the edge that reads it
+            headers[LEVEL] = _checked(LEVEL, call.request.headers[LEVEL])
         if caller.is_proxied:
             headers[PROXY] = caller.proxy_fault or NAMED
         return headers

@@ -8,7 +8,8 @@ from msgspec import structs
 
 from discovery.api.auth import concerns_keys_of_users
 from discovery.api.edge.forwarder import Forwarder, require_copy
-from discovery.api.request.context import Call
+from discovery.api.request import edge_level
+from discovery.api.request.context import LEVEL, Call
 from discovery.api.request.facts import Fact
 from discovery.api.request.router import Endpoint, Route
 from discovery.base.reserved_keys import edge_keys
@@ -22,6 +23,8 @@ def at_edge(forwarder: Forwarder, route: Route, method: str, endpoint: Endpoint)
         return structs.replace(endpoint, handler=partial(forwarder.forward, endpoint), kind=kind)
     if Fact.CONCERNS_PROCESS in endpoint.facts:
         return _for_operators(endpoint, forwarder)
+    if route.name == "feed":
+        endpoint = _relaying_to_old_edges(endpoint, forwarder)
     return _requiring_state(route, endpoint)
 
 
@@ -35,6 +38,19 @@ def is_forwarded(endpoint: Endpoint) -> bool:
 def _for_operators(endpoint: Endpoint, forwarder: Forwarder) -> Endpoint:
     async def handle(call: Call) -> web.StreamResponse:
         await forwarder.require_operator(call)
+        response: web.StreamResponse = await endpoint.handler(call)
+        return response
+
+    return structs.replace(endpoint, handler=handle)
+
+
+def _relaying_to_old_edges(endpoint: Endpoint, forwarder: Forwarder) -> Endpoint:
+    """Give an edge of the previous release a node's feed. It would run its checks with this copy's placeholders."""
+
+    async def handle(call: Call) -> web.StreamResponse:
+        edge_level.require_floor(call.request.headers.get(LEVEL, "0"))
+        if edge_level.expects_secrets(call.request):
+            return await forwarder.forward(endpoint, call)
         response: web.StreamResponse = await endpoint.handler(call)
         return response
 

@@ -14,10 +14,13 @@ from discovery.api.http.chunked import aborting_on_error
 from discovery.api.request import edge_level
 from discovery.api.request.context import REVISION, ZONE, Call
 from discovery.api.request.router import Endpoint, Route
+from discovery.api.request.token_access import speaks_for
 from discovery.api.watch.encoding import Format
+from discovery.base.access import host_tokens
 from discovery.base.errors import Unavailable
 from discovery.base.reserved_keys import edge_keys
 from discovery.base.reserved_keys.agents import SETTINGS_KEY
+from discovery.cluster.catalog.checks import custody
 from discovery.cluster.feed import edge_frames
 from discovery.cluster.registry import topics
 
@@ -37,10 +40,21 @@ async def get(call: Call) -> web.StreamResponse:
     if since is None:
         return await _send_state(call)
     call.app.watches.feed_encoder.check_resumable(call.store, since)
-    format = Format(sse=False, chunked=call.request.version >= HttpVersion11, feed=True)
+    format = Format(sse=False, chunked=call.request.version >= HttpVersion11, feed=True, old_edge=_old_edge(call))
     clock_ms = str(int(call.app.watches.now() * 1000))
     headers: dict[str, str] = {hdrs.CONTENT_TYPE: edge_frames.CONTENT_TYPE, edge_frames.CLOCK_HEADER: clock_ms}
     return await watch.stream_changes(call, topics.ANYTHING, format, since, headers | _policy_header(call))
+
+
+def _old_edge(call: Call) -> str | None:
+    """Return which secrets the feed must have, as :class:`discovery.api.watch.edge_feed.Audience` describes."""
+    if not (edge_level.expects_secrets(call.request) and speaks_for(call.access, None)):
+        return None
+    token = call.access.name
+    if not host_tokens.is_of_edge(token):
+        return ""
+    # After a downgrade, its record shows the newer release until it has registered again.
+    return "" if custody.cannot_ask(call.store, host_tokens.edge_of(token)) else token
 
 
 def _policy_header(call: Call) -> dict[str, str]:
@@ -49,7 +63,7 @@ def _policy_header(call: Call) -> dict[str, str]:
 
 async def _send_state(call: Call) -> web.StreamResponse:
     files = call.app.watches.files
-    file = files.open(call.store)
+    file = files.open(call.store, _old_edge(call))
     try:
         headers = {**call.read_headers(file.revision), REVISION: str(file.revision), ZONE: call.app.zone}
         headers[edge_frames.LEVEL_HEADER] = str(call.registry.level)

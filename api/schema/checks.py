@@ -110,12 +110,6 @@ def _check_view(check: Check, address: str) -> CheckView:
     )
 
 
-def has_hidden_values(check: Check) -> bool:
-    """Return whether a check has the placeholder that responses show instead of a secret."""
-    query = check.path.partition("?")[2]
-    return HIDDEN in query or check.body == HIDDEN or any(value == HIDDEN for _, value in check.headers)
-
-
 def admit(spec: Instance, caller: Caller, allowlist: Allowlist, *, own_agent: str) -> Instance:
     """Validate the check targets of a valid instance, and record the privileges of a local client if they are needed.
 

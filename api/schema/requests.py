@@ -10,7 +10,7 @@ from typing import Annotated, Any, Final, TypedDict, cast
 import msgspec
 
 from discovery.api.schema import codec, views
-from discovery.api.schema.checks import CHECK, has_hidden_values, parse_checks
+from discovery.api.schema.checks import CHECK, parse_checks
 from discovery.api.schema.codec import reject, reject_all, text
 from discovery.api.schema.types import (
     ANYTHING,
@@ -42,7 +42,7 @@ from discovery.base.reserved_keys.agents import Caller
 from discovery.base.syntax import inputs
 from discovery.base.traffic.selection import TIERS
 from discovery.base.validation import address_rules, instance_rules, name_rules, number_rules, service_rules
-from discovery.cluster.catalog.checks.redaction import HIDDEN
+from discovery.cluster.catalog.checks.redaction import HIDDEN, has_hidden_values
 
 
 def _lower(field: str, value: object) -> str:

@@ -7,11 +7,10 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery.api.schema.checks import has_hidden_values
 from discovery.api.schema.codec import reject
 from discovery.api.schema.requests import Registration
 from discovery.base.model import Check, Checks, Instance, InstanceRecord
-from discovery.cluster.catalog.checks.redaction import HIDDEN, public_url
+from discovery.cluster.catalog.checks.redaction import HIDDEN, has_hidden_values, public_url
 
 _HIDDEN_RULE: Final = (
     f"must have the real query string, header values and body: {HIDDEN} keeps the stored ones only if the check sends "

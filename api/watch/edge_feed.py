@@ -7,15 +7,17 @@ reconnects resumes from the change log.
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Hashable, Iterator, Mapping, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from discovery.api.watch import encoding
 from discovery.api.watch.encoding import Chunk, Format
 from discovery.base import limits
+from discovery.base.access import host_tokens
 from discovery.base.access.token_lifecycle import secrets_of
 from discovery.base.errors import Compacted, Overloaded
 from discovery.base.model import ChangeSet, Token
-from discovery.base.reserved_keys import edge_keys
+from discovery.base.reserved_keys import core_keys, edge_keys
+from discovery.cluster.catalog.checks import custody
 from discovery.cluster.feed import edge_frames, frames
 from discovery.cluster.registry.served import ServedRegistry
 from discovery.cluster.registry.sized_cache import SizedCache
@@ -26,11 +28,38 @@ STEP: Final = 100  # changes encoded before yielding to the event loop: about a 
 BLOCK: Final = 32  # a frame ends at each multiple of this revision, so that edges that resume need the same frames
 REUSE_S: Final = 5.0  # how long a state file or a frame is reused for other edges
 _OVERSIZED: Final = "revision {} is too large to be sent as changes; read the state again"
-_FOR_EDGES: Final = Converter(lambda record: record, tokens=secrets_of)
 
 
-def _converter(store: Store) -> Converter:
-    return _FOR_EDGES._replace(hides_keys=edge_keys.are_withheld(store.key))
+class Audience(NamedTuple):
+    """What a state file shows. Edges share a file if this is equal.
+
+    Edges of the previous release cannot ask for the secrets of their checks, and pass the feed on to other such edges.
+    So they share a feed with the secrets of them all, which has none once the last is upgraded. Its ``old_edge`` is
+    empty, or the token of one more such edge whose agent's record does not show its release.
+
+    Attributes:
+        agents: the edges whose checks keep their secrets.
+    """
+
+    hides_keys: bool
+    agents: frozenset[str]
+
+    @classmethod
+    def of(cls, store: Store, old_edge: str | None) -> Audience:
+        """Return the audience for a reader. For an old edge, this reads the records of all hosts."""
+        hosts = () if old_edge is None else store.keys(core_keys.NODES)
+        names = (key.removeprefix(core_keys.NODES) for key, _ in hosts)
+        return cls(edge_keys.are_withheld(store.key), frozenset(filter(_with_secrets(store, old_edge), names)))
+
+
+def _with_secrets(store: Store, old_edge: str | None) -> custody.Agents:
+    if old_edge is None:
+        return custody.nobody
+    return lambda agent: custody.cannot_ask(store, agent) or host_tokens.of_edge(agent) == old_edge
+
+
+def _converter(hides_keys: bool, agents: custody.Agents) -> Converter:
+    return custody.keeping(agents)._replace(tokens=secrets_of, hides_keys=hides_keys)
 
 
 class ChangeSetEncoder:
@@ -65,8 +94,9 @@ class ChangeSetEncoder:
 
     def _encode_part(self, store: Store, part: list[ChangeSet], format: Format) -> Iterator[Chunk]:
         revision = part[-1].revision
+        convert = _converter(edge_keys.are_withheld(store.key), _with_secrets(store, format.old_edge))
         try:
-            frame = edge_frames.change_sets_frame(store, part, _converter(store))
+            frame = edge_frames.change_sets_frame(store, part, convert)
         except frames.FeedError:
             if len(part) > 1:
                 for change_set in part:
@@ -110,17 +140,18 @@ class StateFile:
 
     Attributes:
         history, revision: the ID of the sequence of revisions and the position in it, which identify the state.
-        convert: how its records differ from those of the store.
+        audience: how its records differ from those of the store.
         created_at: monotonic seconds.
         readers: the number of current readers.
     """
 
-    def __init__(self, store: Store, now: float, convert: Converter) -> None:
-        self.convert: Final = convert
+    def __init__(self, store: Store, now: float, audience: Audience) -> None:
+        self.audience: Final = audience
         self.history: Final = store.history
         self.revision: Final = store.revision
         self.created_at: Final = now
         self.readers = 0
+        convert = _converter(audience.hides_keys, audience.agents.__contains__)
         self._source: Iterator[bytes] | None = edge_frames.pack(store.snapshot(), convert)
         self._chunks: Final[list[bytes]] = []
         self._lock: Final = asyncio.Lock()
@@ -151,16 +182,16 @@ class StateFiles:
         self._now: Final = now
         self._files: list[StateFile] = []
 
-    def open(self, store: Store) -> StateFile:
+    def open(self, store: Store, old_edge: str | None = None) -> StateFile:
         """Return a recent file. The caller must :meth:`close` it. Raises Overloaded."""
         self._prune()
-        convert = _converter(store)
-        newest = next((file for file in reversed(self._files) if file.convert == convert), None)
+        audience = Audience.of(store, old_edge)
+        newest = next((file for file in reversed(self._files) if file.audience == audience), None)
         resumable = newest is not None and newest.history == store.history and newest.revision >= store.floor
         if newest is None or not resumable or not self._is_recent(newest):
             if len(self._files) >= limits.FEED_STATES_MAX:
                 raise Overloaded(f"at least {len(self._files)} edges are already downloading the state; retry later")
-            newest = StateFile(store, self._now(), convert)
+            newest = StateFile(store, self._now(), audience)
             self._files.append(newest)
         newest.readers += 1
         return newest

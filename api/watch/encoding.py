@@ -59,12 +59,14 @@ class Format(msgspec.Struct, frozen=True):
         chunked: chunked transfer coding (RFC 9112 section 7.1), which HTTP/1.0 lacks.
         feed: the binary frames for edges (:mod:`.edge_feed`) instead of lines.
         consul: instances have the field ``consul``.
+        old_edge: set for the feed to edges of the previous release, as :class:`.edge_feed.Audience` describes.
     """
 
     sse: bool
     chunked: bool
     feed: bool = False
     consul: bool = False
+    old_edge: str | None = None
 
 
 class Chunk(msgspec.Struct, frozen=True, gc=False):

@@ -126,6 +126,8 @@ STANDBY_COPIES: Final = 17
 """The record of an agent says which of its container services are standbys."""
 RENEWAL_KEYS: Final = 17
 """The record of an agent has the digest of a key, with which its container process renews leases without it."""
+OWN_SECRETS: Final = 17
+"""An edge asks for the secrets of its checks, so it gets the feed without any."""
 FLOOR: Final = 16
 """The level of the previous release. A peer below it is refused, and a leader raises the cluster to it at once."""
 LEVEL: Final = 17

@@ -25,6 +25,7 @@ from harness.cluster.nodes import HOST, free_port
 from harness.cluster.releases import PREVIOUS, source_of
 from harness.cluster.site import probing
 from harness.dev.tree import ROOT
+from harness.fakes.guarded_service import files_of, guarded_service
 from harness.fakes.tcp_server import TcpServer
 from harness.waiting import eventually
 
@@ -275,6 +276,9 @@ class Upgrade:
         self.client.enter_context(self.site.running(self.old, "run live", *options))
         data.show(f"{SERVICES}/live/instances/a", names={"live.default": ["10.6.0.1"]}, hosted=True)
         data.write_routing(node)
+        self.of_edge, self.of_node = (self.stack.enter_context(guarded_service()) for _ in range(2))
+        self.of_edge.register(self.edge, "guarded")
+        self.of_node.register_native(node, "guarded-by-node")
         self.east = self.site.add(Host("east", self.site.folder, options=("--datacenter", "east")), self.old)
         data.write_site(node, self.east.start().wait_ready())
         self.start_sync(self.old)
@@ -460,6 +464,9 @@ class Upgrade:
         self.check_answers()
 
     def upgrade_edge_and_sync(self):
+        self.of_edge.register(self.edge, "guarded-later")  # the old edge now gets its checks from a new node
+        self.of_edge.wait_passing(self.edge, "guarded-later")
+        assert self.has_saved(self.of_node)
         self.upgrade_live(self.edge)
         self.wait_for_agents(self.edge)
         self.wait_for_names([self.edge])
@@ -471,6 +478,10 @@ class Upgrade:
         self.check_answers()
         for host in self.hosts:
             self.check_metrics(host)
+
+    def has_saved(self, service):
+        """Return whether the edge's disk has the password of a service."""
+        return any(service.password.encode() in content for content in files_of(self.edge.data).values())
 
     def check_metrics(self, host):
         """Wait for the samples of the release. A DNS worker reports its own with a delay."""
@@ -487,6 +498,9 @@ class Upgrade:
         assert edge.terminate() == 0
         edge.restart()
         resolves([edge], "canary.cluster.local.", "10.4.0.1")
+        self.of_edge.wait_probes()
+        assert self.of_edge.refused == []
+        assert not self.has_saved(self.of_node)
         self.site.cluster.start()
         self.wait_for_agents(*self.hosts)
         for host in self.hosts:  # after a slow start, an agent waits for new reports

@@ -35,6 +35,11 @@ def of_edge(id: str) -> str:
     return f"{name[: _LABEL_CHARS_MAX - 16]}{hashlib.sha256(id.encode()).hexdigest()[:16]}"
 
 
+def edge_of(name: str) -> str:
+    """Return the ID in the name of an edge's token. That of a very long ID is not the edge's."""
+    return name.removeprefix(_EDGE_PREFIX)
+
+
 def is_of_edge(name: str) -> bool:
     """Return whether a token, or its name, looks like an edge's."""
     return name.startswith(_EDGE_PREFIX)

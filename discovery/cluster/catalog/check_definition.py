@@ -23,7 +23,13 @@ from discovery.base.reserved_keys.catalog_records import ACTIVE_KINDS, CheckReco
 from discovery.base.validation import address_rules, health_rules
 from discovery.cluster.catalog.checks import urls
 from discovery.cluster.catalog.checks.allowlist import Allowlist
-from discovery.cluster.catalog.checks.redaction import HIDDEN, public_monitor, public_output
+from discovery.cluster.catalog.checks.redaction import (
+    HIDDEN,
+    has_hidden_values,
+    public_definition,
+    public_monitor,
+    public_output,
+)
 from discovery.cluster.catalog.checks.results import ConsulCheck, Script
 from discovery.cluster.catalog.fields import ConsulError, bool_field, duration_ms, fold, reject, string_field
 
@@ -150,7 +156,8 @@ def _parse_active(kind: str, fields: Mapping[str, Any], times: dict[str, str], a
         conflict = "an alias" if kind == "alias" else "Interval"
         reject(f"Invalid check: {conflict} and TTL cannot both be specified")
     stored = {name: fields[name] for name in map(fold, _OPTIONS[kind]) if fields.get(name)} | times
-    _to_check(kind, stored)
+    if has_hidden_values(_to_check(kind, stored)):
+        reject(f"Invalid check: send the real query string, header values and body instead of {HIDDEN}")
     if kind == "http" and "@" in stored["http"]:
         stored = _without_userinfo(stored)
         _to_check(kind, stored)
@@ -338,7 +345,7 @@ def shown(check: CheckRecord) -> dict[str, Any]:
     monitor = check.definition.get(_MONITOR)
     if isinstance(monitor, dict):
         return public_monitor(monitor)
-    return {} if check.kind in ACTIVE_KINDS else check.definition
+    return {} if check.kind in ACTIVE_KINDS else public_definition(check.definition)
 
 
 def shown_output(check: CheckRecord) -> str:

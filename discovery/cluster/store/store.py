@@ -652,6 +652,11 @@ class Store:
         """
         return self._tables.log.since(revision)
 
+    def change_set(self, revision: int) -> ChangeSet | None:
+        """Return the changes of one revision, if the change log has them."""
+        log = self._tables.log
+        return log.change_sets[revision - log.floor - 1] if log.floor < revision <= self.revision else None
+
     def events(self, since: int | None = None, namespace: str | None = None, service: str | None = None) -> list[Event]:
         """Return recent events, oldest first, optionally filtered by revision, namespace and service.
 

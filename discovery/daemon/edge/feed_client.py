@@ -19,7 +19,9 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Final, NoReturn
 
 import aiohttp
+import msgspec
 
+from discovery.api.agents.check_secrets import CheckDefinitions
 from discovery.api.edge.upstream import ResettingConnector
 from discovery.base import feature_levels, limits
 from discovery.base.conditions import Condition
@@ -31,9 +33,12 @@ from discovery.base.system import user_files
 from discovery.base.system.disk_thread import DiskThread
 from discovery.base.system.tasks import wait_for_event
 from discovery.client.async_http import describe_error
+from discovery.cluster.catalog.checks.custody import Version
 from discovery.cluster.feed import edge_frames, frames
 from discovery.cluster.registry import lost_data
 from discovery.cluster.store.apply import restore
+from discovery.cluster.store.replica import change_sets
+from discovery.daemon.edge.own_secrets import Refused
 from discovery.daemon.edge.replica import Replica
 
 logger: Final = logging.getLogger(__name__)
@@ -51,6 +56,7 @@ TRANSFER_TIMEOUT_S: Final = 30.0  # while a snapshot or a backlog fills a slow l
 AVOID_S: Final = 3.0  # after the followed node has failed a write, the others get the writes first for this long
 RETRY_S_MAX: Final = 1.0
 WARNING_INTERVAL_S: Final = 10.0
+SECRETS_RETRY_S: Final = 2.0
 _DRIFT_MAX: Final = 0.001  # how much slower than this host's clock the node's may run; NTP slews by half of that
 _CERTIFICATE_DATES: Final = re.compile("certificate (is not yet valid|has expired)")
 _REFUSED_TOKEN: Final = Condition(
@@ -145,6 +151,7 @@ class FeedClient:
         self.switches = 0
         self.snapshots = 0
         replica.fetch_latest_revision = self.latest_revision
+        replica.secrets.ask = self._ask_for_secrets
 
     async def run(self) -> None:
         """Follow the nodes until canceled.
@@ -154,6 +161,7 @@ class FeedClient:
         failures, clock = 0, asyncio.get_running_loop().time
         connector = ResettingConnector()
         async with aiohttp.ClientSession(connector=connector, cookie_jar=aiohttp.DummyCookieJar()) as self._session:
+            recovering = asyncio.create_task(self._recover_secrets(), name="check secrets")
             try:
                 while True:
                     started = clock()
@@ -163,6 +171,7 @@ class FeedClient:
                     delay_s = retry_delay_s(failures, RETRY_S_MAX) * random.random()  # noqa: S311
                     await asyncio.sleep(delay_s if self._made_contact else max(0.0, started + delay_s - clock()))
             finally:
+                recovering.cancel()
                 if self._returning is not None:
                     self._returning.cancel()
 
@@ -194,6 +203,7 @@ class FeedClient:
     def conditions(self) -> Iterator[Condition]:
         """Yield a condition if a node and this edge refuse each other, or the edge the dates of all certificates."""
         yield from dict.fromkeys(self._refusals.values())
+        yield from self._replica.secrets.conditions()
         if self._reasons and not self.following and all(map(_CERTIFICATE_DATES.search, self._reasons)):
             remedy = "compare `date -u` here and on the nodes. If both are right, run `discovery status` on a node"
             yield Condition("clock", "rejects the dates of the nodes' certificates, so its clock may be wrong", remedy)
@@ -254,8 +264,15 @@ class FeedClient:
                 raise
         return self._token
 
-    def _get(
-        self, query: dict[str, str], read_timeout_s: float, path: str = PATH, *, url: str = "", anonymous: bool = False
+    def _request(
+        self,
+        query: dict[str, str],
+        read_timeout_s: float,
+        path: str = PATH,
+        *,
+        url: str = "",
+        anonymous: bool = False,
+        body: object = None,
     ) -> contextlib.AbstractAsyncContextManager[aiohttp.ClientResponse]:
         assert self._session is not None
         token = self._current_token() if self._token_file and not anonymous else ""
@@ -263,9 +280,11 @@ class FeedClient:
         url, connect_s = url or self.url, random.uniform(*CONNECT_TIMEOUT_S)  # noqa: S311 -- jitter
         # The name of a spare may be valid only in another network, and a lookup of it may hang.
         lookup_and_connect_s = None if url in self.servers.regular else connect_s
-        return self._session.get(
+        return self._session.request(
+            "GET" if body is None else "POST",
             url + path,
             params=query,
+            json=body,
             allow_redirects=False,
             headers=level | ({"Authorization": f"Bearer {token}"} if token else {}),
             ssl=client_tls.context().recent() if url.startswith("https:") else True,
@@ -284,7 +303,7 @@ class FeedClient:
             return stated != "false"
         if not self._token_file:
             return feed_response.status == 401
-        async with self._get({}, READ_TIMEOUT_S, CLUSTER_PATH, anonymous=True) as response:
+        async with self._request({}, READ_TIMEOUT_S, CLUSTER_PATH, anonymous=True) as response:
             if response.status in (401, 403):
                 return True
             await _check_response(response)
@@ -312,10 +331,10 @@ class FeedClient:
 
         def must_reconnect() -> bool:
             has_new_trust = context is not None and context.recent() is not tls  # the node's CA may have been dropped
-            return has_new_trust or (is_slow and self.url not in self._slow_urls)
+            return has_new_trust or self.needs_snapshot or (is_slow and self.url not in self._slow_urls)
 
         query = {"history": store.history, "since": str(store.revision)}
-        async with self._get(query, TRANSFER_TIMEOUT_S if is_slow else READ_TIMEOUT_S) as response:
+        async with self._request(query, TRANSFER_TIMEOUT_S if is_slow else READ_TIMEOUT_S) as response:
             if response.status == 410:
                 return False
             try:
@@ -341,13 +360,13 @@ class FeedClient:
             if not (bodies := splitter.push(data)):  # over a slow link, one frame of changes can take minutes
                 self._replica.note_receiving()
             for body in bodies:
-                self._handle_frame(edge_frames.decode(body), transit)
+                await self._handle_frame(edge_frames.decode(body), transit)
         raise FollowError("the connection was closed")
 
-    def _handle_frame(self, frame: edge_frames.Frame, transit: Transit) -> None:
+    async def _handle_frame(self, frame: edge_frames.Frame, transit: Transit) -> None:
         match frame:
             case edge_frames.ChangeSets():
-                self._apply(frame)
+                await self._apply(frame)
             case edge_frames.State():
                 delay_s = transit.delay_s(frame.clock_ms, asyncio.get_running_loop().time())
                 self._replica.update_node_state(frame, delay_s)
@@ -357,10 +376,11 @@ class FeedClient:
             case edge_frames.End():
                 raise FollowError(frame.detail)
 
-    def _apply(self, frame: edge_frames.ChangeSets) -> None:
+    async def _apply(self, frame: edge_frames.ChangeSets) -> None:
         self._replica.note_receiving()
+        received = await self._replica.secrets.complete_changes(list(change_sets(frame.rows)), self._replica.store)
         try:
-            self._replica.apply(frame)
+            self._replica.apply(received, frame.side_data)
         except CorruptData:
             self.needs_snapshot = True  # the change may have been applied in part
             raise
@@ -405,7 +425,7 @@ class FeedClient:
 
     async def _load_snapshot(self) -> None:
         """Replace the replica's state with a snapshot from the current node."""
-        async with self._get({}, TRANSFER_TIMEOUT_S) as response:
+        async with self._request({}, TRANSFER_TIMEOUT_S) as response:
             await self._check_feed_response(response)
             _check_level(response)
             self._check_snapshot(response)
@@ -417,6 +437,7 @@ class FeedClient:
         await self._confirm_history(response.headers["X-Registry-History"])
         token_required = await self._requires_token(response)
         store = await asyncio.to_thread(edge_frames.unpack, chunks, self._replica.store)
+        store = await self._replica.secrets.complete_state(store, self._replica.store)
         self.needs_snapshot = False
         self.snapshots += 1
         logger.info("loaded a snapshot at revision %d, %d bytes", store.revision, sum(map(len, chunks)))
@@ -457,7 +478,7 @@ class FeedClient:
         """
         if self._replica.store.history in ("", history):
             return
-        async with self._get({"consistency": "strong"}, limits.BARRIER_TIMEOUT_S, CLUSTER_PATH) as response:
+        async with self._request({"consistency": "strong"}, limits.BARRIER_TIMEOUT_S, CLUSTER_PATH) as response:
             await _check_response(response)
             if response.headers["X-Registry-History"] != history:
                 raise FollowError("the node sent outdated state from before a backup was restored")
@@ -469,6 +490,30 @@ class FeedClient:
             self._refused_histories[self.url] = history
             logger.warning("refusing to follow an unrelated cluster: %s: %s", self.url, reason)
         raise FollowError(reason, condition)
+
+    # The secrets of checks
+
+    async def _ask_for_secrets(self, history: str, versions: Sequence[Version]) -> list[str | None]:
+        """Ask the current node for the definitions of checks. Raises Refused, or another OSError."""
+        path = f"/api/v1/agents/{self._replica.node_id}/checks/secrets"
+        # Over a slow link, the response queues behind the backlog of the feed.
+        timeout_s = READ_TIMEOUT_S if self.following else TRANSFER_TIMEOUT_S
+        try:
+            async with self._request({}, timeout_s, path, body={"history": history, "records": versions}) as response:
+                if response.status in (401, 403, 404, 405):
+                    raise Refused(f"{self.url}: status {response.status}: {await _error_text(response)}")
+                await _check_response(response)
+                return msgspec.json.decode(await response.read(), type=CheckDefinitions).definitions
+        except (aiohttp.ClientError, TimeoutError, ValueError) as error:
+            raise FollowError(describe_error(error)) from error
+
+    async def _recover_secrets(self) -> None:
+        """Load the state again once the secrets that it lacks can be had. No revision would bring them."""
+        while True:
+            await asyncio.sleep(SECRETS_RETRY_S)
+            is_due = self.following and self._replica.secrets.are_lacking
+            if is_due and await self._replica.secrets.have_become_available(self._replica.store.history):
+                self.needs_snapshot = True
 
     # Strong reads
 
@@ -515,7 +560,7 @@ class FeedClient:
     async def _revision_at(self, url: str) -> int | str:
         """Return the revision of a strong read at a node, or the reason why it failed."""
         try:
-            async with self._get(
+            async with self._request(
                 {"consistency": "strong"}, limits.BARRIER_TIMEOUT_S, CLUSTER_PATH, url=url
             ) as response:
                 await _check_response(response)
@@ -540,11 +585,14 @@ def _is_unknown_ca(error: Exception) -> bool:
     return getattr(error.certificate_error, "verify_code", None) in client_tls.UNKNOWN_CA_CODES
 
 
+async def _error_text(response: aiohttp.ClientResponse) -> str:
+    return (await response.content.read(limits.HTTP_HEADER_BYTES_MAX)).decode("utf-8", "replace")
+
+
 async def _check_response(response: aiohttp.ClientResponse) -> None:
     """Raise FollowError unless the response is a 200 from a node. A proxy might return 200 for everything."""
     if response.status != 200:
-        text = await response.content.read(limits.HTTP_HEADER_BYTES_MAX)
         condition = _REFUSED_TOKEN if response.status == 401 else None
-        raise FollowError(f"status {response.status}: {text.decode('utf-8', 'replace')}", condition)
+        raise FollowError(f"status {response.status}: {await _error_text(response)}", condition)
     if "X-Registry-History" not in response.headers:
         raise FollowError("the server is not a discovery node")

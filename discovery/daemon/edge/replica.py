@@ -17,7 +17,7 @@ from discovery.base import limits
 from discovery.base.command import Command, Idempotency, TxnDone, Written
 from discovery.base.conditions import Condition
 from discovery.base.errors import CorruptData, NotApplied, Unavailable
-from discovery.base.model import Lease, Token
+from discovery.base.model import ChangeSet, Lease, Token
 from discovery.base.reserved_keys import edge_keys
 from discovery.cluster.feed import edge_frames, frames
 from discovery.cluster.feed.frames import Sample
@@ -29,8 +29,9 @@ from discovery.cluster.registry import readiness
 from discovery.cluster.registry.readiness import ALL, Problem
 from discovery.cluster.registry.waiters import ChangeNotifier
 from discovery.cluster.store import Store
-from discovery.cluster.store.replica import change_sets
+from discovery.cluster.store.replica import SideData
 from discovery.cluster.store.snapshot.writer import without_keys
+from discovery.daemon.edge.own_secrets import OwnSecrets
 
 CATCH_UP_S_MAX: Final = 4.0  # long enough to switch to another node, or to load the state after a restore
 HISTORY_POLL_S: Final = 0.02
@@ -49,6 +50,7 @@ class Replica:
     Attributes:
         fetch_latest_revision: gets a revision that includes all acknowledged writes from the followed node. Raises
             Unavailable.
+        secrets: every state and change must pass it before it is installed or applied.
         token_required: whether the cluster rejects anonymous reads, as last observed.
         previous_histories: ids of the histories that this edge has left, oldest first.
         removal: why this edge serves nothing, if it was removed from the cluster; otherwise empty.
@@ -64,6 +66,7 @@ class Replica:
         self.conditions: list[Callable[[], Iterable[Condition]]] = [lambda: readiness.conditions(self.status())]
         self.lead = Leadership(node_id, clock)
         self.fetch_latest_revision: Callable[[], Awaitable[int]] = _no_node
+        self.secrets: Final = OwnSecrets(node_id)
         self.token_required = False
         self.previous_histories: deque[str] = deque(maxlen=limits.EDGE_HISTORIES_MAX)
         self.removal = ""
@@ -91,14 +94,13 @@ class Replica:
         self.hub.set_store(store, copy_format=copy_format)
         self.publish_freshness()
 
-    def apply(self, frame: edge_frames.ChangeSets) -> None:
+    def apply(self, received: list[ChangeSet], side_data: SideData) -> None:
         """Apply the next revisions. After CorruptData, the caller must install a new state."""
-        received = list(change_sets(frame.rows))
         if edge_keys.are_missing(self.store.key):
             received = list(map(without_keys, received))  # the setting may have been changed and changed back
         elif any(change.name == edge_keys.MARKER for change_set in received for change in change_set.changes):
             raise CorruptData(_KEYS_CHANGED)
-        for change_set in self.store.follow(received, frame.side_data):
+        for change_set in self.store.follow(received, side_data):
             self.hub.publish(change_set)
             self.waiting.applied(change_set)
         if not self.has_right_keys:

@@ -21,9 +21,11 @@ from discovery.base.errors import ConfigError, CorruptData
 from discovery.base.reserved_keys import edge_keys
 from discovery.base.retry.server_list import Known, ServerList
 from discovery.base.system import atomic_file, syscalls
+from discovery.cluster.catalog.checks import custody
 from discovery.cluster.feed import edge_frames, frames
 from discovery.cluster.raft.storage.data_dir import DataDirectory
 from discovery.cluster.store import Store
+from discovery.cluster.store.snapshot.writer import Converter
 from discovery.daemon.edge.replica import Replica
 from discovery.daemon.frontend.control import when_unlocked
 
@@ -34,6 +36,8 @@ LEGACY_STATE_FILE: Final = "edge.state"
 """The name of the first format. It is removed after each save, so if both files exist, this one is newer."""
 METADATA_FILE: Final = "edge.json"
 MEMBERS_FILE: Final = "members.json"
+# Former versions of checks need no secrets. A check that has moved to another host would otherwise leave them here.
+_FOR_DISK: Final = Converter(lambda record: record, past=custody.keeping(custody.nobody))
 
 
 class Metadata(msgspec.Struct, frozen=True):
@@ -88,24 +92,25 @@ class StateFile:
         return self._outdated_store is not None
 
     async def load(self, replica: Replica) -> None:
-        """Install the saved state in ``replica``, if it is readable."""
+        """Install the saved state in ``replica``, if it is readable. The next save removes the secrets of others."""
         metadata = self._load_metadata()
         replica.token_required = metadata.token_required
         replica.previous_histories.extend(metadata.previous_histories)
         path = self._legacy_path if self._legacy_path.exists() else self._path
         try:
-            store, age_s = await asyncio.to_thread(_read_state, path)
+            saved, age_s = await asyncio.to_thread(_read_state, path)
         except FileNotFoundError:
             return
         except (OSError, CorruptData) as problem:
             logger.warning("cannot load the saved state from %s, waiting for a node: %s", path, problem)
             return
+        store = await replica.secrets.clean_saved_state(saved)
         if path == self._legacy_path or metadata.level < feature_levels.FLOOR:
             copy_format = frames.PARTIAL_FORMAT
             self._outdated_store = store
         else:
             copy_format = frames.FORMAT
-            self._saved, self._saved_level = _version(store), metadata.level
+            self._saved, self._saved_level = _version(store) if store is saved else None, metadata.level
         # Only a node can confirm that the state is current: the clock may have been set back, or the file copied.
         replica.install(store, max(age_s, limits.STALE_AFTER_S), copy_format=copy_format)
         logger.info("loaded the saved state at revision %d, last synced %.0f s ago", store.revision, age_s)
@@ -136,7 +141,7 @@ class StateFile:
             # first, so that after a crash private data is never served without a token
             await self._save_metadata(metadata)
             if snapshot is not None:
-                await asyncio.to_thread(_save, self._path, edge_frames.pack(snapshot))
+                await asyncio.to_thread(_save, self._path, edge_frames.pack(snapshot, _FOR_DISK))
                 self._saved, self._saved_level = version, feature_levels.LEVEL
                 syscalls.release_free_memory()  # the buffers that encoded the state
             await asyncio.to_thread(self._mark_current, current_at)
@@ -191,5 +196,5 @@ def _read_state(path: Path) -> tuple[Store, float]:
 
 
 def _save(path: Path, content: bytes | Iterable[bytes]) -> None:
-    """Replace a file. It is private, because the state contains the secrets of checks, and may contain keys."""
+    """Replace a file. It is private, because the state contains the secrets of its checks, and may contain keys."""
     atomic_file.write(path, content, temporary=path.with_suffix(".new"))

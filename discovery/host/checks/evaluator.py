@@ -7,6 +7,7 @@ from discovery.base.model import Checks, is_host_name
 from discovery.base.reserved_keys.agents import stored_settings
 from discovery.base.system import resources
 from discovery.cluster.catalog.checks.allowlist import Allowlist, Privileges
+from discovery.cluster.catalog.checks.redaction import has_hidden_values
 from discovery.cluster.catalog.checks.results import Outcome
 from discovery.cluster.store import Store
 from discovery.host.checks import live_nodes, outputs
@@ -44,8 +45,11 @@ class Evaluator:
     async def run(self, probe: Probe, store: Store) -> Outcome | None:
         """Return the outcome of a probe.
 
-        It is ``None`` if this host lacks the resources, or if only the check's own agent can tell and may yet return.
+        It is ``None`` if this host lacks the resources or the check's secrets, or if only the check's own agent can
+        tell and may yet return.
         """
+        if has_hidden_values(probe.check):  # the target would refuse it, which says nothing about its health
+            return None
         try:
             with resources.detecting_shortage():
                 return await self._run(probe, store)

@@ -1,6 +1,7 @@
 """Active checks through both APIs: registration, secrets, and the results that edges send."""
 
 import base64
+from unittest import mock
 
 import msgspec
 import pytest
@@ -10,6 +11,7 @@ from discovery.base.model import Verdict
 from discovery.base.reserved_keys import catalog_names, core_keys
 from discovery.base.reserved_keys.agents import Caller, liveness_key
 from discovery.cluster.catalog.active_checks import StoredChecks
+from discovery.cluster.catalog.checks import custody
 from discovery.cluster.catalog.checks.allowlist import Allowlist
 from discovery.cluster.catalog.checks.results import ConsulResult, ProbeResult, ResultBatch
 from discovery.host.checks.evaluator import Evaluator
@@ -279,3 +281,26 @@ async def test_native_alias_follows_instances(client, registry):
         await client.request("PUT", "/api/v1/namespaces/default/services/db/instances/a", body)
         statuses.append(await status_on("n1", registry))
     assert statuses == ["critical", "passing", "critical"]
+
+
+async def test_check_with_placeholders_has_no_result(client, registry):
+    assert (await native(client, type="http", path="/?secret")).status == 201
+    scheduler = Scheduler(registry.node_id)
+    scheduler.set_live_agents([registry.node_id])
+    scheduler.put(custody.keeping(custody.nobody).instance(registry.store.instance("default", "web", "a")), 0, 0.0)
+    [probe] = scheduler.due(60.0, 1)
+    prober = mock.AsyncMock()
+    evaluator = Evaluator(registry.node_id, lambda: "10.0.0.1", Allowlist(()), SOURCE.alias, prober)
+    assert await evaluator.run(probe, registry.store) is None
+    prober.attempt.assert_not_called()
+
+
+async def test_consul_check_with_a_placeholder_is_refused(client):
+    assert (await consul(client, HTTP="http://10.0.0.7/", Header={"X-Key": ["<hidden>"]}, Interval="1s")).status == 400
+
+
+@pytest.mark.parametrize("path", ["/v1/agent/checks", "/v1/health/service/web"])
+async def test_command_of_a_script_check_is_hidden(client, registry, path):
+    assert (await consul(client, Args=["mysqladmin", "-psecret"], Interval="1s")).status == 200
+    assert b"secret" not in (await client.request("GET", path)).body
+    assert b"-psecret" not in b"".join(registry.store.snapshot().chunks(convert=custody.keeping(custody.nobody)))

@@ -2,11 +2,14 @@
 
 import asyncio
 import base64
+import gzip
+import re
 
 import msgspec
 import pytest
 from msgspec.structs import replace
 
+from discovery import __version__
 from discovery.api import auth
 from discovery.api.request.context import AGENT_RENEWAL
 from discovery.base import feature_levels, limits
@@ -16,6 +19,7 @@ from discovery.base.credentials import tokens
 from discovery.base.model import lease_text
 from discovery.base.reserved_keys import edge_keys
 from discovery.base.reserved_keys.agents import FILE_CLIENT, SETTINGS_KEY, liveness_key, renewal_digest
+from discovery.cluster.catalog.checks.redaction import public_definition
 from discovery.cluster.feed import edge_frames
 from discovery.daemon.node.setting_defaults import SettingDefaults
 from discovery.host.agent import entries
@@ -368,3 +372,66 @@ async def test_corrections_and_node_checks_are_limited_too(site):
     for target, status in ((OTHER_ADDRESS, 403), (OWN_ADDRESS, 200)):
         body = {"Name": "host", "TCP": f"{target}:22", "Interval": "9s"}
         assert (await site.via("w1", "team", "PUT", "/v1/agent/check/register", body)).status == status
+
+
+# The secrets of checks
+
+
+async def register_with_secret(site, agent):
+    check = {"HTTP": f"http://10.0.0.7/?secret-of-{agent}", "Interval": "1s"}
+    body = {"Name": "web", "Address": "10.0.0.7", "Check": check}
+    own = site.send("web", "PUT", REGISTER, body) if agent == "n1" else site.via(agent, "web", "PUT", REGISTER, body)
+    assert (await own).status == 200
+
+
+async def report_version(site, agent, version):
+    body = {"address": f"10.0.0.{agent[1]}", "record": "r", "version": version}
+    assert (await site.send(f"joined-edge-{agent}", "PUT", f"/api/v1/agents/{agent}", body)).status == 200
+
+
+@pytest.mark.parametrize(
+    ("token", "level", "version_of_w1", "agents"),
+    [
+        ("joined-edge-w1", feature_levels.LEVEL, feature_levels.FLOOR_RELEASE, set()),
+        ("shared", feature_levels.LEVEL, feature_levels.FLOOR_RELEASE, set()),
+        ("shared", feature_levels.FLOOR, feature_levels.FLOOR_RELEASE, {"w1"}),
+        ("joined-edge-w1", feature_levels.FLOOR, feature_levels.FLOOR_RELEASE, {"w1"}),
+        ("joined-edge-w1", feature_levels.FLOOR, __version__, {"w1"}),  # after a downgrade
+        ("joined-edge-w2", feature_levels.FLOOR, __version__, {"w2"}),
+        ("shared", feature_levels.FLOOR, __version__, set()),
+    ],
+)
+async def test_feed_has_secrets_only_for_edges_that_cannot_ask(site, token, level, version_of_w1, agents):
+    await report_version(site, "w1", version_of_w1)
+    await report_version(site, "w2", __version__)
+    for agent in ("w1", "w2", "n1"):
+        await register_with_secret(site, agent)
+    response = await site.send(token, "GET", "/api/v1/feed", headers={edge_frames.LEVEL_HEADER: str(level)})
+    assert set(re.findall(r"secret-of-(\w\d)", gzip.decompress(response.body).decode("latin-1"))) == agents
+
+
+async def test_shared_token_does_not_get_the_secrets_of_a_node(site):
+    response = await site.send("shared", "POST", "/api/v1/agents/n1/checks/secrets", {"history": "h1", "records": []})
+    assert response.status == 403
+
+
+@pytest.mark.parametrize(
+    ("body", "status"),
+    [
+        ({"history": "h2", "records": []}, 503),
+        ({"history": "h1", "records": [["default", "web", "a", 10**6]]}, 503),
+        ({"history": "h1", "records": [["default", "web", "a", -1], ["", "", "any/key", 1]]}, 200),
+        ({"history": "h1", "records": [["default", "web"]]}, 400),
+    ],
+)
+async def test_request_for_secrets_needs_revisions_that_the_node_has(site, body, status):
+    assert (await site.send("joined-edge-w1", "POST", "/api/v1/agents/w1/checks/secrets", body)).status == status
+
+
+async def test_check_is_not_restored_with_placeholders(site):
+    correction = await site.lose_web(Check={"HTTP": "http://127.0.0.1/?secret", "Interval": "1s"})
+    [check] = correction.entry.checks
+    hidden = replace(correction.entry, checks=(replace(check, definition=public_definition(check.definition)),))
+    voucher = (await site.voucher("w1", "web")).json["voucher"]
+    assert await site.correct(replace(correction, entry=hidden), voucher) == 409
+    assert await site.correct(correction, voucher) == 200

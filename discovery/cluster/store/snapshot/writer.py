@@ -78,12 +78,15 @@ StagedRow = tuple[int, int, bytes]  # id of the restore, log time in ms, a part 
 
 
 class Converter(NamedTuple):
-    """The functions that are applied to the instances, service settings and tokens that are written."""
+    """The functions that are applied to the records that are written."""
 
     instance: Callable[[InstanceRecord], Any]
     settings: Callable[[ServiceRecord], Any] = lambda record: record
     tokens: Callable[[list[Token]], Iterable[Any]] = lambda tokens: tokens
     hides_keys: bool = False  # leave out the keys of users, as :mod:`discovery.base.reserved_keys.edge_keys` describes
+    key: Callable[[str, KeyRecord], Any] = lambda name, record: record
+    event: Callable[[Event], Event] = lambda event: event
+    past: Converter | None = None  # replaces this one for the change log of a snapshot
 
 
 _CANONICAL: Final = Converter(canonical_record, settings=canonical_settings, tokens=partial(map, canonical_token))
@@ -200,7 +203,7 @@ class Snapshot:
 
         Args:
             without: sections to omit, such as :data:`NODE_ONLY`.
-            convert: applied to every instance, token and service settings before it is written.
+            convert: applied to every record before it is written.
         """
         pending = bytearray()
         for frame in self._frames(ordered=False, without=without, convert=convert):
@@ -281,6 +284,10 @@ class Snapshot:
             shown = (row for row in keys if not (edge_keys.is_of_users(row[0]) or row[0] == edge_keys.MARKER))
             keys = chain(shown, [(edge_keys.MARKER, edge_keys.marker(self.head.revision))])
         instances = _instances(services, ordered)
+        events: Iterable[Event] = self._events
+        if convert is not None:
+            keys = ((name, convert.key(name, record)) for name, record in keys)
+            events = map(convert.event, events)
         return {
             "namespaces": namespaces,
             "services": (_service_row(service, convert) for service in services),
@@ -289,8 +296,8 @@ class Snapshot:
             ),
             "instances": instances if convert is None else map(convert.instance, instances),
             "keys": keys,
-            "changes": change_rows(self._change_sets, convert),
-            "events": map(Event.row, self._events),
+            "changes": change_rows(self._change_sets, convert and (convert.past or convert)),
+            "events": map(Event.row, events),
             "dedup": self._idempotency.items(),
             "staged": self._staged,
             "brakes": self._brakes,
@@ -356,6 +363,8 @@ def change_rows(change_sets: Iterable[ChangeSet], convert: Converter | None = No
                 records[0] = convert.instance(records[0])
             elif convert is not None and records[1] is not None:
                 records[1] = convert.settings(records[1])
+            elif convert is not None and records[2] is not None:
+                records[2] = convert.key(change.name, records[2])
             yield (
                 change_set.revision,
                 change_set.serial,

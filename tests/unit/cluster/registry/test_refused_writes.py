@@ -103,6 +103,7 @@ REQUESTS = [
     ("PUT", "/api/v1/agents/e1", {"address": "10.0.0.4", "meta": {"a": "b"}, "datacenter": "dc1"}),
     ("PUT", "/api/v1/agents/e1/heartbeat", {"registration": "unknown", "revision": 1}),
     ("POST", "/api/v1/agents/e1/checks", {"renewals": [["default", "web", "i1", 0]]}),
+    ("POST", "/api/v1/agents/e1/checks/secrets", {"history": "h1", "records": [["default", "web", "i1", 1]]}),
     ("POST", "/api/v1/agents/e1/corrections", {"action": "remove", "name": ["service", "web"], "history": "h1"}),
     ("POST", "/api/v1/agents/e1/calls", {"run": "a", "since": 0, "sequence": 0}),
     ("POST", "/api/v1/traefik", {"containers": []}),

@@ -142,7 +142,7 @@ async def test_state_of_an_older_version_needs_a_snapshot_until_one_is_saved(
     assert edge.store.history == "h1"
     assert await loads_as_legacy(config)
 
-    def full_disk(snapshot: object) -> Iterator[bytes]:
+    def full_disk(snapshot: object, convert: object) -> Iterator[bytes]:
         yield b""
         raise OSError("no space left")
 
