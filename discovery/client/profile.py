@@ -6,6 +6,7 @@ joined or left since it was written come from :mod:`discovery.client.known_clust
 """
 
 import dataclasses
+import functools
 import json
 import os
 from collections.abc import Callable, Iterable, Mapping
@@ -15,6 +16,7 @@ from typing import Any, Final
 from urllib.parse import urlsplit
 
 from discovery.base.credentials import client_tls
+from discovery.base.retry.server_list import check_tls_option
 from discovery.base.system import atomic_file, user_files
 from discovery.client import known_cluster, login
 from discovery.client.servers import DEFAULT_SERVER, server_url, split_servers
@@ -85,30 +87,31 @@ def find(environ: Mapping[str, str] = os.environ) -> Path | None:
     return next((path for path in (user_path(environ), SYSTEM_PATH) if os.access(path, os.R_OK)), None)
 
 
-def read(path: Path, has_token: bool = False) -> Profile:
+def read(path: Path, has_token: bool = False, tls_option: str = "") -> Profile:
     """Read a profile, with the cluster's current members among its servers. Raises :class:`InvalidProfile`."""
-    written = read_as_written(path, has_token)
+    written = read_as_written(path, has_token, tls_option)
     if written.ca_file is None:
         return written
     servers = known_cluster.load(written.ca_file).servers(written.servers)
     return dataclasses.replace(written, servers=servers or written.servers)
 
 
-def read_as_written(path: Path, has_token: bool = False) -> Profile:
+def read_as_written(path: Path, has_token: bool = False, tls_option: str = "") -> Profile:
     """Read a profile. Relative paths in it are relative to its directory. Raises :class:`InvalidProfile`.
 
     Args:
         has_token: a token from elsewhere will be sent to its servers.
+        tls_option: the name of a setting for TLS from elsewhere, if there is one.
     """
     try:
-        return _parse(user_files.read_toml(path), path.parent, has_token)
+        return _parse(user_files.read_toml(path), path.parent, has_token, tls_option)
     except user_files.InvalidFile as error:
         raise InvalidProfile(f"invalid client profile {error}") from error
     except ValueError as error:
         raise InvalidProfile(f"invalid client profile {path}: {error}") from error
 
 
-def _parse(document: Mapping[str, object], directory: Path, has_token: bool) -> Profile:
+def _parse(document: Mapping[str, object], directory: Path, has_token: bool, tls_option: str) -> Profile:
     if unknown := [key for key in document if key not in _KEYS]:
         raise ValueError(f"unknown key {unknown[0]!r}; the keys are {', '.join(_KEYS)}")
     servers = document.get("servers", [])
@@ -117,7 +120,12 @@ def _parse(document: Mapping[str, object], directory: Path, has_token: bool) -> 
         raise ValueError("servers must be a URL or a list of URLs")
     ca_file = _parse_file(document, "ca_file", directory)
     token_file = _parse_file(document, "token_file", directory)
-    urls = tuple(server_url(text, has_token or token_file is not None) for text in split_servers(texts))
+
+    has_token = has_token or token_file is not None
+    own_option = "ca_file" if ca_file else ""
+    complete = functools.partial(server_url, has_credential=has_token, tls_option=own_option or tls_option)
+    urls = tuple(map(complete, split_servers(texts)))
+    check_tls_option(urls, own_option, may_have_edge=True)
     return Profile(urls or (DEFAULT_SERVER,), ca_file, token_file)
 
 
@@ -161,15 +169,20 @@ def resolve(
     The profile's token is used only if every server is in the profile, and its CA file only if at least one is.
 
     Raises:
-        InvalidServer: a server URL is invalid.
+        InvalidServer: a server URL is invalid, or would defeat a setting for TLS.
         InvalidProfile: the profile is invalid.
     """
     variables = environ.get(TOKEN_VARIABLE, ""), environ.get(TOKEN_FILE_VARIABLE), environ.get(JWT_FILE_VARIABLE)
     has_token = any((token, token_file, jwt_file, *variables))
+    tls_option = "ca_file" if ca_file else client_tls.tls_option(environ)
     path = find(environ)
-    profile = read(path, has_token) if path else Profile((DEFAULT_SERVER,))
+    profile = read(path, has_token, tls_option) if path else Profile((DEFAULT_SERVER,))
+
+    # Without a profile, nobody has said that the default server speaks plain HTTP.
+    listed = profile.servers if path or not tls_option else ()
     entries = split_servers(servers) or split_servers(environ.get(SERVER_VARIABLE, ""))
-    urls = tuple(dict.fromkeys(_complete(entry, profile, has_token) for entry in entries)) or profile.servers
+    urls = tuple(dict.fromkeys(_complete(entry, listed, has_token, tls_option) for entry in entries)) or profile.servers
+    check_tls_option(urls, tls_option, may_have_edge=True)
     foreign = [url for url in urls if url not in profile.servers]
     uses_profile = len(foreign) < len(urls)
 
@@ -205,15 +218,15 @@ def _is_written_by_login(path: Path | None, profile: Profile) -> bool:
     return os.path.realpath(profile.ca_file) == os.path.realpath(login_ca_file)
 
 
-def _complete(entry: str, profile: Profile, has_token: bool) -> str:
-    """Return the URL of a server, as the profile spells it if it lists that server.
+def _complete(entry: str, servers: Iterable[str], has_token: bool, tls_option: str) -> str:
+    """Return the URL of a server, as the profile spells it if it is among the profile's ``servers``.
 
     An entry without a scheme matches HTTPS too. ``localhost`` matches a loopback address, and on its own any port.
     Connecting to the profile's address keeps the token from another program that listens on the other IP version.
     """
-    url = server_url(entry, has_token)
+    url = server_url(entry, has_credential=has_token, tls_option=tls_option)
     given = urlsplit(url)
-    for server in profile.servers:
+    for server in servers:
         listed = urlsplit(server)
         hosts = {given.hostname, listed.hostname}
         is_host = len(hosts) == 1 or ("localhost" in hosts and hosts <= set(_LOOPBACK))

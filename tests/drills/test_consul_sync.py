@@ -415,7 +415,7 @@ def test_source_restart_and_lower_index_over_tls(node: Node, tmp_path: Path) -> 
     tls = {"ports": {"https": port}, "cert_file": files.cert, "key_file": files.key}
     with running_consul(tmp_path, config=tls) as consul:
         pair = Pair(consul, node, tmp_path)
-        pair.options[:2] = "--source", f"127.0.0.1:{free_port()}", "--source", f"https://127.0.0.1:{port}"
+        pair.options[:2] = "--source", f"127.0.0.1:{free_port()}", "--source", f"127.0.0.1:{port}"
         for number in range(50):
             pair.register("host", "blog", "old", Port=1 + number)
         with pair.sync("--source-ca", str(authority.ca)):

@@ -5,7 +5,6 @@ variable is at most a warning, because Kubernetes injects some. :mod:`discovery.
 msgspec checks the types, and :mod:`discovery.base.config.validation` checks everything else.
 """
 
-import contextlib
 import difflib
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -17,9 +16,9 @@ import msgspec
 
 from discovery.base.config import spelling, validation
 from discovery.base.config.schema import BY_KEY, OPTIONS, SECTIONS, Config, Option, RawConfig, config_error
+from discovery.base.credentials import client_tls
 from discovery.base.errors import ConfigError
-from discovery.base.retry.server_list import InvalidServer, server_url
-from discovery.base.syntax import inputs
+from discovery.base.retry.server_list import check_tls_option, server_url
 from discovery.base.syntax.inputs import InvalidValue
 from discovery.base.system import cpus, own_address, user_files
 
@@ -87,9 +86,9 @@ def load_with_errors(file: Path | None, env: Mapping[str, str], flags: Mapping[s
     _put_variables(raw, env)
     _put_flags(raw, flags)
     _drop_invalid_text(raw)
-    with raw.collecting_errors():
-        _require_scheme(raw)
     spelling.normalize(raw)
+    with raw.collecting_errors():
+        _complete_node_urls(raw, env)
     _resolve_own_addresses(raw)
     raw.warnings += _misspelled_variables(env)
     raw.values.setdefault("dns.workers", _default_workers(raw))
@@ -173,15 +172,19 @@ def _is_valid_text(value: Any) -> bool:
     return not isinstance(value, str) or not any(letter == "\0" or "\ud800" <= letter <= "\udfff" for letter in value)
 
 
-def _require_scheme(raw: RawConfig) -> None:
-    """Keep an edge from sending its token in plain text only because its user left out ``https://``."""
-    if not raw.values.get("edge.token_file"):
-        return
-    for entries in inputs.one_or_many(raw.values.get("edge.follow", [])):
-        for entry in inputs.comma_list(str(entries)):
-            with contextlib.suppress(InvalidServer):  # reported with the other spellings
-                if server_url(entry, has_token=True) != server_url(entry):
-                    raw.reject("edge.follow", "must start with https://, or http:// to send the token openly", entry)
+def _complete_node_urls(raw: RawConfig, env: Mapping[str, str]) -> None:
+    """Give a scheme to each node that an edge follows, as for any other client."""
+    entries = raw.values.get("edge.follow")
+    if not isinstance(entries, list) or not all(isinstance(entry, str) for entry in entries):
+        return  # a wrong type is reported later
+    tls_option = client_tls.tls_option(env)
+    complete = partial(server_url, has_credential=bool(raw.values.get("edge.token_file")), tls_option=tls_option)
+    try:
+        urls = [entry if "://" in entry else complete(entry) for entry in entries]
+        raw.values["edge.follow"] = urls
+        check_tls_option(urls, tls_option, may_have_edge=True)
+    except ValueError as error:
+        raw.reject("edge.follow", f"is invalid: {error}")
 
 
 def _resolve_own_addresses(raw: RawConfig) -> None:

@@ -131,8 +131,10 @@ def _txt_meta(text: str) -> str:
 
 
 def _node_url(text: str) -> str:
-    """Complete ``HOST`` and ``HOST:PORT``. A URL is checked with the other rules."""
-    return text.strip().rstrip("/") if "://" in text else inputs.server_url(text)
+    """Check ``HOST`` and ``HOST:PORT``, whose scheme is chosen later. A URL is checked with the other rules."""
+    if "://" not in text:
+        inputs.server_url(text)
+    return text.strip().rstrip("/")
 
 
 def engine_url(text: str) -> str:

@@ -10,6 +10,7 @@ import os
 import socket
 import ssl
 import time
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Self
 
@@ -21,6 +22,7 @@ from discovery.base.system.disk_thread import DiskThread
 CA_VARIABLE: Final = "DISCOVERY_CA_FILE"
 CERT_VARIABLE: Final = "DISCOVERY_CERT_FILE"
 KEY_VARIABLE: Final = "DISCOVERY_KEY_FILE"
+NO_TLS: Final = "the server does not use TLS; write http:// before it, or check whether another program has this port"
 _CONTEXTS_MAX: Final = 32
 _RECHECK_S: Final = 1.0
 _NOT_YET_VALID: Final = 9  # X509_V_ERR_CERT_NOT_YET_VALID
@@ -34,6 +36,13 @@ def read_token(file: str | Path, previous: str) -> str:
     with contextlib.suppress(user_files.InvalidFile):
         return user_files.read_token(file) or previous
     return previous
+
+
+def tls_option(environ: Mapping[str, str]) -> str:
+    """Return the name of a setting for TLS that the environment has, or an empty string."""
+    if environ.get(CA_VARIABLE):
+        return f"--ca-file or {CA_VARIABLE}"
+    return CERT_VARIABLE if environ.get(CERT_VARIABLE) else ""
 
 
 def verifying_context(*, cafile: user_files.UserPath | None = None, cadata: str | None = None) -> ssl.SSLContext:
@@ -76,7 +85,7 @@ def describe_error(error: Exception) -> str:
             )
         return f"cannot verify the server's certificate: {error.verify_message}"
     if isinstance(error, ssl.SSLError) and "WRONG_VERSION_NUMBER" in str(error):
-        return "the server does not use TLS; write http:// before it, or check whether another program has this port"
+        return NO_TLS
     if isinstance(error, TimeoutError):
         return "timed out"
     if isinstance(error, ConnectionError) and error.errno:

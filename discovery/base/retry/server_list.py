@@ -48,26 +48,50 @@ class InvalidServer(ValueError):
     """A server URL is invalid, or the server must not be used."""
 
 
-def server_url(text: str, has_token: bool = False) -> str:
-    """Return the complete URL of a server, with its scheme and port.
-
-    ``HOST``, ``HOST:PORT`` and ``:PORT`` mean HTTP, port 8500 and 127.0.0.1 by default. A URL with a scheme and no
-    port has the standard port of the scheme. Raises :class:`InvalidServer`.
+def needs_tls(host: str, *, has_credential: bool, tls_option: str = "") -> bool:
+    """Return whether a client must use TLS for a server that its user has named without a scheme.
 
     Args:
-        has_token: a token will be sent, so another host without a scheme means HTTPS.
+        has_credential: the client will send a token or a password.
+        tls_option: the name of a flag, key or variable for TLS that the user has set, if there is one.
+    """
+    return bool(tls_option) or (has_credential and not _LOOPBACK.fullmatch(host.lower()))
+
+
+def server_url(
+    text: str, *, has_credential: bool = False, tls_option: str = "", default_port: int = DEFAULT_PORT
+) -> str:
+    """Return the complete URL of a server, with its scheme and port. Raises :class:`InvalidServer`.
+
+    ``HOST``, ``HOST:PORT`` and ``:PORT`` get their scheme from :func:`needs_tls`, and 127.0.0.1 by default. A URL with
+    a scheme keeps it, and by default has the standard port of that scheme.
     """
     try:
-        parts = urlsplit(inputs.server_url(text, DEFAULT_PORT))
-        if has_token and not _LOOPBACK.fullmatch(parts.hostname or ""):
-            parts = urlsplit(inputs.server_url(text, DEFAULT_PORT, "https"))
+        parts = urlsplit(inputs.server_url(text, default_port))
+        if needs_tls(parts.hostname or "", has_credential=has_credential, tls_option=tls_option):
+            parts = urlsplit(inputs.server_url(text, default_port, "https"))
         (parts.hostname or "").encode("idna")
         port = "" if parts.port else f":{_SCHEME_PORTS[parts.scheme]}"
     except ValueError:
         parts = None
     if parts is None or not text.strip("/ ") or text.rstrip().endswith("://") or not _PLAIN.fullmatch(text.strip()):
-        raise InvalidServer(f"{text!r} is not a server URL: use http://HOST:PORT")
+        raise InvalidServer(f"{text!r} is not a server URL: use HOST:PORT, or a URL with http:// or https://")
     return f"{parts.scheme}://{parts.netloc.lower()}{port}{parts.path}"
+
+
+def check_tls_option(urls: Sequence[str], tls_option: str, *, may_have_edge: bool = False) -> None:
+    """Raise :class:`InvalidServer` if an ``http://`` among some complete URLs would defeat an option for TLS.
+
+    Args:
+        may_have_edge: an edge serves plain HTTP, and the option then applies to the nodes. Those are in the list too,
+            or the client learns them from the edge on its own host.
+    """
+    plain = [url for url in urls if not _is_secure(url)]
+    if not (tls_option and plain):
+        return
+    if may_have_edge and (len(plain) < len(urls) or all(map(_is_local, plain))):
+        return
+    raise InvalidServer(f"{tls_option} needs HTTPS, but the server is {plain[0]}. Write https:// instead")
 
 
 def staleness_s(headers: Mapping[str, str]) -> float:

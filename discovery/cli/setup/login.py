@@ -11,6 +11,7 @@ import msgspec
 from discovery.base.access import trust
 from discovery.base.access.join_token import JoinToken
 from discovery.base.credentials import client_tls
+from discovery.base.retry.server_list import check_tls_option
 from discovery.base.system import atomic_file, user_files
 from discovery.cli.common import output
 from discovery.cli.common.command import Command, as_usage_error
@@ -76,11 +77,11 @@ def login(token: str | None, token_file: str | None, servers: tuple[str, ...]) -
 
 
 def _secure_url(text: str) -> str:
+    reason = "the login token"  # it pins the cluster's CA
     with as_usage_error(InvalidServer, option="'--server'"):
-        url = server_url(text)
-    if text.lower().startswith("http://"):
-        raise click.BadParameter("must be an https:// URL, because the token is sent to it", param_hint="'--server'")
-    return url.replace("http://", "https://", 1)
+        url = server_url(text, tls_option=reason)
+        check_tls_option([url], reason)
+    return url
 
 
 def log_in(token: JoinToken, path: Path, preferred: tuple[str, ...] = ()) -> list[Path]:

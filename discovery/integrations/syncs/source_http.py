@@ -9,6 +9,7 @@ from typing import Final
 import httpx2
 
 from discovery import __version__
+from discovery.base.credentials import client_tls
 from discovery.integrations.syncs.engine.model import SourceUnavailable, excerpt
 
 FAILURES: Final = (httpx2.HTTPError, httpx2.InvalidURL, OSError, RuntimeError)  # RuntimeError: after close()
@@ -50,6 +51,16 @@ def read_body(response: httpx2.Response, max_bytes: int, deadline: float) -> byt
         if time.monotonic() > deadline:
             raise httpx2.ReadTimeout("timed out")
     return b"".join(parts)
+
+
+def describe_error(error: Exception) -> str:
+    """Return the text of one of the :data:`FAILURES`, with a remedy if TLS has failed."""
+    text = str(error)
+    if "WRONG_VERSION_NUMBER" in text:
+        return client_tls.NO_TLS
+    if "CERTIFICATE_VERIFY_FAILED" in text:
+        return f"check the name in --source, and pass its CA with --source-ca: {text}"
+    return text
 
 
 def quote(text: str, token: str | None) -> str:

@@ -121,6 +121,43 @@ def test_bare_host_in_a_profile_gets_https_for_a_token_from_elsewhere(tmp_path):
     assert profile.resolve("10.0.0.9", token="x", environ=environ).servers == ("https://10.0.0.9:8500",)
 
 
+@pytest.mark.parametrize("variable", ["DISCOVERY_CA_FILE", "DISCOVERY_CERT_FILE"])
+@pytest.mark.parametrize(
+    ("typed", "urls"),
+    [
+        ("10.0.0.9", ("https://10.0.0.9:8500",)),
+        ("localhost", ("https://localhost:8500",)),
+        ("", (DEFAULT_SERVER,)),  # an edge, whose nodes need the option
+        ("http://localhost:8500", ("http://localhost:8500",)),
+        ("http://172.17.0.1:8500,n1", ("http://172.17.0.1:8500", "https://n1:8500")),
+    ],
+)
+def test_tls_option_gives_a_bare_host_https(variable, typed, urls):
+    assert profile.resolve(typed, environ={profile.VARIABLE: "", variable: "x.pem"}).servers == urls
+
+
+@pytest.mark.parametrize("variable", ["DISCOVERY_CA_FILE", "DISCOVERY_CERT_FILE"])
+def test_tls_option_is_refused_if_no_server_would_use_it(variable):
+    with pytest.raises(InvalidServer, match=f"{variable}.* needs HTTPS"):
+        profile.resolve("http://10.0.0.9:8500", environ={profile.VARIABLE: "", variable: "x.pem"})
+
+
+def test_ca_file_of_a_profile_gives_its_bare_hosts_https(tmp_path):
+    (tmp_path / "p").write_text('servers = "localhost"\nca_file = "ca.pem"')
+    assert profile.read(tmp_path / "p").servers == ("https://localhost:8500",)
+
+
+def test_tls_option_applies_to_the_servers_of_the_profile(tmp_path):
+    environ = {profile.VARIABLE: str(tmp_path / "p")}
+    (tmp_path / "p").write_text('servers = "10.0.0.9"')
+    assert profile.resolve(ca_file="ca.pem", environ=environ).servers == ("https://10.0.0.9:8500",)
+
+    (tmp_path / "p").write_text('servers = "http://10.0.0.9:8500"')
+    with pytest.raises(InvalidServer, match="needs HTTPS"):
+        profile.resolve(ca_file="ca.pem", environ=environ)
+    assert profile.resolve("n1", ca_file="ca.pem", environ=environ).servers == ("https://n1:8500",)
+
+
 def test_bare_host_without_a_token_gets_plain_http():
     assert profile.resolve("10.0.0.9", environ={profile.VARIABLE: ""}).servers == ("http://10.0.0.9:8500",)
 

@@ -18,6 +18,7 @@ import click
 from discovery.base import model
 from discovery.base.access import mesh
 from discovery.base.credentials import client_tls
+from discovery.base.retry.server_list import needs_tls
 from discovery.base.syntax import inputs
 from discovery.base.system import user_files
 from discovery.cli.common import options, output
@@ -108,7 +109,8 @@ Examples, for an agent that runs with --xds 127.0.0.1:8502:
 @click.option(
     "--tls/--no-tls",
     default=None,
-    help="Connect with TLS. --ca-file, --cert-file and --server-name imply it  [default: as the profile does]",
+    help="Connect with TLS. --ca-file, --cert-file and --server-name imply it  "
+    "[default: as the profile does, or else if a token would leave the host]",
 )
 @_pem_file(
     "--ca-file",
@@ -149,7 +151,7 @@ def bootstrap(
         raise click.UsageError("--no-tls excludes the options for certificates; remove it or them")
     local = _local_settings(servers)
     if tls_options["tls"] is None:
-        tls_options["tls"] = local is not None and local.servers[0].startswith("https:")
+        tls_options["tls"] = _default_tls(servers, local, has_token=token_file is not None)
     connection = Connection(
         node_id or socket.gethostname(),
         tuple(dict.fromkeys(servers)),
@@ -181,6 +183,12 @@ def _envoy_version() -> Version:
         return proxy.find()[1]
     except SidecarError:
         return VERSION_MIN
+
+
+def _default_tls(servers: Sequence[Address], local: profile.ConnectionSettings | None, *, has_token: bool) -> bool:
+    if local is not None:
+        return local.servers[0].startswith("https:")
+    return any(needs_tls(host, has_credential=has_token) for host, _ in servers)
 
 
 def _tls(

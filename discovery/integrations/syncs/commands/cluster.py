@@ -3,15 +3,13 @@
 import logging
 from collections.abc import Sequence
 from typing import Final
-from urllib.parse import urlsplit
 
 import click
 
 from discovery.base.naming import sites
 from discovery.base.syntax import inputs
 from discovery.base.validation import name_rules
-from discovery.cli.common.command import Command, as_usage_error
-from discovery.client.servers import InvalidServer, server_url
+from discovery.cli.common.command import Command
 from discovery.integrations.syncs.commands import common as shared
 from discovery.integrations.syncs.engine.model import SourceUnavailable
 lazy from discovery.integrations.syncs.cluster.adapter import ClusterAdapter, SourceCheck, conflict, disagreement
@@ -75,7 +73,10 @@ def cluster(
     namespaces: Sequence[str], site: str | None, source: shared.SourceOptions, common: shared.SyncOptions
 ) -> None:
     """Mirror namespaces of another discovery cluster."""
-    remote = Remote(_source_urls(source), "", source.token_file, source.tls_context, is_source=True)
+    if not source.urls:
+        raise click.UsageError("--source is required: give the URL of a node of the other cluster")
+    urls = source.complete_urls(has_credential=source.token_file is not None)
+    remote = Remote(urls, "", source.token_file, source.tls_context, is_source=True)
     local = common.remote()
     identity: Identity | None
     try:
@@ -94,17 +95,6 @@ def cluster(
     remote.verify = SourceCheck(site, local.identity, identity.site if identity else "")
     logger.info("following %s as site %s", ", ".join(remote.servers.configured), site)
     shared.run("cluster", site, ClusterAdapter(remote, site, namespaces), common)
-
-
-def _source_urls(source: shared.SourceOptions) -> list[str]:
-    """Validate the options of the source, and return its complete URLs."""
-    if not source.urls:
-        raise click.UsageError("--source is required: give the URL of a node of the other cluster")
-    with as_usage_error(InvalidServer, option="'--source'"):
-        urls = list(dict.fromkeys(server_url(url, source.token_file is not None) for url in source.urls))
-    if (source.ca or source.cert) and (plain := [url for url in urls if urlsplit(url).scheme == "http"]):
-        raise click.UsageError(f"--source-ca and --source-cert need HTTPS, but --source is {plain[0]}; use https://")
-    return urls
 
 
 def _local_identity(local: Remote) -> Identity | None:

@@ -16,6 +16,7 @@ import click
 
 from discovery.base import model
 from discovery.base.credentials import client_tls
+from discovery.base.retry.server_list import DEFAULT_PORT, InvalidServer, check_tls_option, server_url
 from discovery.base.syntax import inputs
 from discovery.base.system import log, user_files
 from discovery.base.validation import field_errors, name_rules, number_rules
@@ -76,6 +77,30 @@ class SourceOptions:
     ca: Path | None = None
     cert: Path | None = None
     key: Path | None = None
+
+    @property
+    def tls_option(self) -> str:
+        """The name of a flag for TLS that is set, or an empty string."""
+        if self.ca:
+            return "--source-ca"
+        return "--source-cert" if self.cert else ""
+
+    def complete_urls(
+        self, *, has_credential: bool, tls_variable: str = "", default_port: int = DEFAULT_PORT
+    ) -> list[str]:
+        """Return the distinct URLs with their schemes and ports. Raises a usage error.
+
+        Args:
+            tls_variable: the name of a variable of the source's own tools that asks for TLS, if one does.
+        """
+        option = self.tls_option or tls_variable
+        with as_usage_error(InvalidServer, option="'--source'"):
+            urls = [
+                server_url(text, has_credential=has_credential, tls_option=option, default_port=default_port)
+                for text in self.urls
+            ]
+            check_tls_option(urls, option)
+        return list(dict.fromkeys(urls))
 
     def tls_context(self) -> ssl.SSLContext:
         """Return the context that verifies the source. Raises SourceUnavailable."""
@@ -163,7 +188,7 @@ def source_options(help: str, *, default: Sequence[str] = (), token_help: str = 
                     user_files.read_token(parsed.token_file)
             except user_files.InvalidFile as error:
                 raise click.UsageError(f"--source-token-file {parsed.token_file} {error.reason}") from None
-            if parsed.ca or parsed.cert:
+            if parsed.tls_option:
                 with as_usage_error(SourceUnavailable):
                     parsed.tls_context()
             command(source=parsed, **values)

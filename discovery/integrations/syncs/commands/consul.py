@@ -2,6 +2,7 @@
 
 import dataclasses
 import functools
+import os
 from collections.abc import Sequence
 from typing import Final
 
@@ -13,7 +14,6 @@ from discovery.base.system import user_files
 from discovery.cli.common import options
 from discovery.cli.common.command import CONNECTION_SECTION, Command, as_usage_error
 from discovery.client.http import Client
-from discovery.client.servers import InvalidServer, server_url
 from discovery.integrations.syncs.commands import common as shared
 from discovery.integrations.syncs.commands.common import (
     SECTIONS,
@@ -25,7 +25,12 @@ from discovery.integrations.syncs.commands.common import (
 )
 from discovery.integrations.syncs.engine.model import SourceUnavailable, excerpt
 lazy from discovery.integrations.syncs.consul.adapter import ConsulAdapter
-lazy from discovery.integrations.syncs.consul.client import ConsulClient, token_source
+lazy from discovery.integrations.syncs.consul.client import (
+    TOKEN_FILE_VARIABLE,
+    TOKEN_VARIABLE,
+    ConsulClient,
+    token_source,
+)
 lazy from discovery.integrations.syncs.consul.convert import CopiedServices
 lazy from discovery.integrations.syncs.consul.handover import AgentApi, Handover, HandoverError
 lazy from discovery.integrations.syncs.consul.kv import KeyMirror
@@ -33,6 +38,7 @@ lazy from discovery.integrations.syncs.consul.writer import CatalogCleaner, Cata
 lazy from discovery.integrations.syncs.engine.tasks import Task
 
 NAME: Final = "consul"
+_SSL_VARIABLE: Final = "CONSUL_HTTP_SSL"
 _TOKEN_HELP: Final = "File with a Consul ACL token  [default: $CONSUL_HTTP_TOKEN_FILE or $CONSUL_HTTP_TOKEN]"  # noqa: S105
 
 source_options: Final = shared.source_options(
@@ -44,10 +50,17 @@ def connect(source: SourceOptions) -> ConsulClient:
     """Return a client for the Consul cluster that the options name."""
     if not source.urls:
         raise click.UsageError("--source is required, as in --source http://10.0.0.1:8500")
-    with as_usage_error(InvalidServer, option="'--source'"):
-        urls = list(map(server_url, source.urls))
+    has_token = any((source.token_file, os.environ.get(TOKEN_FILE_VARIABLE), os.environ.get(TOKEN_VARIABLE)))
+    urls = source.complete_urls(has_credential=has_token, tls_variable=_tls_variable())
     with as_usage_error(SourceUnavailable), as_usage_error(user_files.InvalidFile, prefix="Consul token file "):
         return ConsulClient(urls, token_source(source.token_file), source.tls_context)
+
+
+def _tls_variable() -> str:
+    """Return the name of Consul's variable for HTTPS if it is true, and otherwise an empty string."""
+    with as_usage_error(inputs.InvalidValue, prefix=f"{_SSL_VARIABLE} "):
+        is_set = inputs.boolean(os.environ.get(_SSL_VARIABLE) or "false")
+    return _SSL_VARIABLE if is_set else ""
 
 
 def _names(ctx: click.Context, param: click.Parameter, values: Sequence[str]) -> tuple[str, ...]:

@@ -1,5 +1,6 @@
 """``discovery sync etcd``: mirror the SkyDNS and CoreDNS records of an etcd cluster into the registry."""
 
+import dataclasses
 import os
 from pathlib import Path
 from typing import Final
@@ -7,7 +8,7 @@ from typing import Final
 import click
 
 from discovery.base.syntax import inputs
-from discovery.cli.common.command import Command, as_usage_error
+from discovery.cli.common.command import Command
 from discovery.integrations.syncs.commands import common as shared
 lazy from discovery.integrations.syncs.etcd.adapter import EtcdAdapter
 lazy from discovery.integrations.syncs.etcd.convert import Layout, root_of
@@ -15,17 +16,12 @@ lazy from discovery.integrations.syncs.etcd.convert import Layout, root_of
 PORT: Final = 2379
 
 
-def _urls(source: shared.SourceOptions) -> list[str]:
-    """Return the URLs of the members. A certificate option makes TLS the default."""
-    has_tls = bool(source.ca or source.cert)
+def _urls(source: shared.SourceOptions, *, has_login: bool) -> list[str]:
+    """Return the URLs of the members."""
     given = source.urls or inputs.comma_list(os.environ.get("ETCDCTL_ENDPOINTS", "")) or ["127.0.0.1"]
     if any("@" in url for url in given):
         raise click.UsageError("--source must not contain a login; use --source-user and --source-password-file")
-    with as_usage_error(inputs.InvalidValue, option="--source"):
-        urls = [inputs.server_url(url, PORT, "https" if has_tls else "http") for url in given]
-    if has_tls and not all(url.startswith("https:") for url in urls):
-        raise click.UsageError("--source-ca and --source-cert have no effect on an http:// URL; use https://")
-    return list(dict.fromkeys(urls))
+    return dataclasses.replace(source, urls=tuple(given)).complete_urls(has_credential=has_login, default_port=PORT)
 
 
 def _validate_domain(ctx: click.Context, param: click.Parameter, value: str) -> str:
@@ -93,7 +89,6 @@ def etcd(
     common: shared.SyncOptions,
 ) -> None:
     """Mirror SkyDNS and CoreDNS records from etcd."""
-    # Imported late, so that other commands start without the HTTP library.
     if namespace_from_key and namespace is not None:
         raise click.UsageError("give either --namespace or --namespace-from-key")
     namespace = shared.target_namespace("default" if namespace is None else namespace)
@@ -101,4 +96,5 @@ def etcd(
     password = os.environ.get("ETCDCTL_PASSWORD") or (password if source_user in ("", user) else "")
     login = shared.login_source(source_user or user, source_password_file, password)
     layout = Layout(root_of(prefix, domain), None if namespace_from_key else namespace)
-    shared.run("etcd", name, EtcdAdapter(_urls(source), layout, source.tls_context, login), common)
+    urls = _urls(source, has_login=bool(source_user or user))
+    shared.run("etcd", name, EtcdAdapter(urls, layout, source.tls_context, login), common)

@@ -8,6 +8,7 @@ from typing import Final
 
 import click
 
+from discovery.base.retry.server_list import needs_tls
 from discovery.base.syntax import inputs
 from discovery.cli.common.command import Command
 from discovery.integrations.syncs.commands import common as shared
@@ -50,6 +51,20 @@ def _servers(values: Sequence[str]) -> tuple[list[str], str]:
     return list(dict.fromkeys(hosts)), max(chroots)
 
 
+def _has_tls(hosts: Sequence[str], source: shared.SourceOptions, choice: bool | None, *, has_login: bool) -> bool:
+    """Return whether to use TLS. ``choice`` is that of the flags, which stand for the scheme that ZooKeeper lacks."""
+    if choice is False and source.tls_option:
+        raise click.UsageError(f"--no-source-tls excludes {source.tls_option}; remove one of them")
+    if choice is not None or source.tls_option:
+        return choice is not False
+    # ZooKeeper has TLS on a port of its own, and the attempt would only time out on the usual one.
+    for host in hosts:
+        if needs_tls(inputs.host_port(host)[0], has_credential=has_login):
+            remedy = "add --source-tls, or --no-source-tls to send it in plain text"
+            raise click.UsageError(f"the password would cross the network to {host}; {remedy}")
+    return False
+
+
 def _roots(chroot: str, paths: Sequence[str], excluded: Sequence[str]) -> tuple[list[str], list[str]]:
     """Return the full paths to mirror and to skip."""
     roots = list(dict.fromkeys(chroot + _znode(path, "--path") for path in paths))
@@ -80,7 +95,11 @@ Python package kazoo. For high availability, run two copies with the same option
     },
 )
 @shared.source_options("Connection string: HOST[:PORT],...[/CHROOT]", default=[f"127.0.0.1:{PORT}"], token_help="")
-@click.option("--source-tls", is_flag=True, help="Use TLS. --source-ca and --source-cert imply it")
+@click.option(
+    "--source-tls/--no-source-tls",
+    default=None,
+    help="Use TLS. --source-ca and --source-cert imply it. A password for another host needs one of the two",
+)
 @shared.login_options
 @click.option(
     "--path",
@@ -99,7 +118,7 @@ Python package kazoo. For high availability, run two copies with the same option
 @shared.sync_options()
 def zookeeper(
     source: shared.SourceOptions,
-    source_tls: bool,
+    source_tls: bool | None,
     source_user: str,
     source_password_file: Path | None,
     paths: Sequence[str],
@@ -113,6 +132,7 @@ def zookeeper(
     roots, excluded = _roots(chroot, paths, exclude)
     namespace = shared.target_namespace(namespace)
     login = shared.login_source(source_user, source_password_file)
+    has_tls = _has_tls(hosts, source, source_tls, has_login=bool(source_user))
     if importlib.util.find_spec("kazoo") is None:
         install = f"{sys.executable} -m pip install 'kazoo>=2.11'"
         raise click.ClickException(f"this command needs the Python package kazoo; install it with: {install}")
@@ -121,5 +141,5 @@ def zookeeper(
         with common.connect() as client:
             return read_identity(RegistryClient(client, Owner(name, kind="zookeeper")))
 
-    ensemble = Ensemble(hosts, login, source.tls_context if source_tls or source.ca or source.cert else None)
+    ensemble = Ensemble(hosts, login, source.tls_context if has_tls else None)
     shared.run("zookeeper", name, ZooKeeperAdapter(ensemble, namespace, roots, excluded, stored), common)

@@ -207,7 +207,8 @@ class Member:
                 f"a response of etcd at {self._url} exceeds {limits.ETCD_RESPONSE_BYTES_MAX} bytes"
             ) from None
         except source_http.FAILURES as error:
-            raise RequestFailed(f"cannot reach etcd at {self._url}: {self._describe(str(error))}") from None
+            reason = self._describe(source_http.describe_error(error))
+            raise RequestFailed(f"cannot reach etcd at {self._url}: {reason}") from None
 
     def _decode[T](self, decoder: msgspec.json.Decoder[T], body: bytes | bytearray) -> T:
         try:

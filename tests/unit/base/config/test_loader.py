@@ -399,12 +399,18 @@ def test_blank_variable_counts_as_unset(tmp_path: Path, blank: str) -> None:
     assert load(write_config(tmp_path, "[dns]\nttl = 2\n"), {"DISCOVERY_DNS_TTL": blank}).dns.ttl == 2
 
 
-def test_edge_with_a_token_needs_the_scheme_of_another_host(tmp_path):
+def test_edge_with_a_token_follows_another_host_over_https(tmp_path):
     (tmp_path / "token").write_text("secret\n")
     file = tmp_path / "edge.toml"
-    file.write_text('[edge]\nfollow = ["localhost", "10.0.0.1"]\ntoken_file = "token"\n')
-    with pytest.raises(ConfigError, match=r"must start with https://.*10\.0\.0\.1"):
-        loader.load(file, {}, {})
+    file.write_text(f'[edge]\nfollow = ["localhost", "10.0.0.1"]\ntoken_file = "{tmp_path}/token"\n')
+    assert loader.load(file, {}, {}).edge.follow == ("http://localhost:8500", "https://10.0.0.1:8500")
+
+
+def test_edge_never_ignores_its_ca_file():
+    env = {"DISCOVERY_CA_FILE": "ca.pem"}
+    assert loader.load(None, env | {"DISCOVERY_FOLLOW": "10.0.0.1"}, {}).edge.follow == ("https://10.0.0.1:8500",)
+    with pytest.raises(ConfigError, match=r"DISCOVERY_CA_FILE.* needs HTTPS"):
+        loader.load(None, env | {"DISCOVERY_FOLLOW": "http://10.0.0.1:8500"}, {})
 
 
 @pytest.mark.parametrize(

@@ -137,6 +137,11 @@ def test_file_with_a_token_is_hidden_from_other_users(tmp_path: Path, mode: int,
     assert (tmp_path / "xds.json").stat().st_mode & 0o777 == after
 
 
+@pytest.mark.parametrize(("server", "has_tls"), [("n1.example", True), ("localhost", False)])
+def test_token_leaves_the_host_with_tls(server: str, has_tls: bool) -> None:
+    assert ('"tls"' in run(f"--grpc --xds {server} --token-file token").stdout) == has_tls
+
+
 def test_envoy_ignores_the_identity_of_the_environment() -> None:
     assert envoy("", DISCOVERY_MESH_DIR="web") == envoy("")
 
@@ -146,7 +151,7 @@ def test_envoy_ignores_the_identity_of_the_environment() -> None:
     [
         ("--listen :80", "can call every service"),
         ("--admin 0.0.0.0:9901", "can stop Envoy"),
-        ("--xds n1.example --token-file token", "unencrypted"),
+        ("--xds n1.example --token-file token --no-tls", "unencrypted"),
     ],
 )
 def test_exposure_is_printed_with_a_warning(arguments: str, warning: str) -> None:

@@ -47,6 +47,7 @@ def invoke(monkeypatch, tmp_path):
         ("etcd --domain /skydns/local", "must be a DNS name"),
         ("etcd -n shop --namespace-from-key", "give either"),
         ("etcd -n shop@east", "--namespace must be"),
+        ("zookeeper --source a --source-user user --source-password-file password", "--no-source-tls"),
         ("zookeeper --source http://a", "HOST[:PORT]"),
         ("zookeeper --source zk://user:secret@a/x", "must not contain a login"),
         ("zookeeper --source a/x,b/y", "the same chroot"),
@@ -64,8 +65,24 @@ def test_invalid_options_exit_with_status_2(invoke, line, text):
 
 def test_etcd_reads_the_variables_of_etcdctl(invoke):
     _, (urls, layout, _, login) = invoke("etcd", ETCDCTL_ENDPOINTS="a, https://b:1/", ETCDCTL_USER="user:se:cret")
-    assert (urls, login()) == (["http://a:2379", "https://b:1"], ("user", "se:cret"))
+    assert (urls, login()) == (["https://a:2379", "https://b:1"], ("user", "se:cret"))
     assert layout == Layout("/skydns/local/skydns/", "default")
+
+
+@pytest.mark.parametrize(
+    ("source", "url"), [("a", "https://a:2379"), ("http://a:1", "http://a:1"), ("localhost", "http://localhost:2379")]
+)
+def test_etcd_password_leaves_the_host_in_plain_text_only_on_request(invoke, source, url):
+    _, (urls, *_) = invoke(f"etcd --source {source} --source-user user --source-password-file password")
+    assert urls == [url]
+
+
+@pytest.mark.parametrize(
+    ("options", "has_tls"), [("a --source-tls", True), ("a --no-source-tls", False), ("::1", False)]
+)
+def test_zookeeper_password_leaves_the_host_in_plain_text_only_on_request(invoke, options, has_tls):
+    _, (ensemble, *_) = invoke(f"zookeeper --source {options} --source-user user --source-password-file password")
+    assert (ensemble.tls is not None) == has_tls
 
 
 def test_password_file_is_read_at_each_login(invoke, tmp_path):
