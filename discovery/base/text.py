@@ -4,6 +4,7 @@ This module imports nothing else of the project, because the client library and 
 """
 
 from collections.abc import Iterable
+lazy import json
 
 
 def printable(text: str) -> str:
@@ -11,6 +12,14 @@ def printable(text: str) -> str:
     if text.isprintable():
         return text
     return "".join(char if char.isprintable() else ascii(char)[1:-1] for char in text)
+
+
+def printable_json(document: str) -> str:
+    """Escape the control and direction characters that JSON allows in a string. The document keeps its value."""
+    if document.isprintable():
+        return document
+    # An encoder escapes those below the space, so any that are left are the document's own line breaks and tabs.
+    return "".join(char if char.isprintable() or char < " " else json.dumps(char)[1:-1] for char in document)
 
 
 def counted(number: int, noun: str) -> str:

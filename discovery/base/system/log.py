@@ -14,7 +14,7 @@ from typing import Any, Final, TextIO
 
 from discovery.base.system.journal import is_journal, with_priority
 from discovery.base.system.log_queue import LogQueue
-from discovery.base.text import printable
+from discovery.base.text import printable, printable_json
 
 logger: Final = logging.getLogger(__name__)
 
@@ -125,7 +125,7 @@ class JsonFormatter(logging.Formatter):
         line.update((name, value) for name, value in _fields(record).items() if name not in line)
         if record.exc_info:
             line["error"] = self.formatException(record.exc_info)
-        return json.dumps(line, default=str, ensure_ascii=False)
+        return printable_json(json.dumps(line, default=str, ensure_ascii=False))
 
 
 class TextFormatter(logging.Formatter):
@@ -147,4 +147,4 @@ class TextFormatter(logging.Formatter):
 
 def _format_value(value: Any) -> str:
     text = str(value)
-    return text if text and _PLAIN_CHARS.issuperset(text) else json.dumps(text, ensure_ascii=False)
+    return text if text and _PLAIN_CHARS.issuperset(text) else printable_json(json.dumps(text, ensure_ascii=False))

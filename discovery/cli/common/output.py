@@ -16,7 +16,7 @@ import msgspec
 from discovery.base import limits
 from discovery.base.retry.server_list import staleness_s
 from discovery.base.system import journal
-from discovery.base.text import printable
+from discovery.base.text import printable, printable_json
 from discovery.cli.common import progress
 from discovery.client.http import Response
 from discovery.client.problem import format_problem
@@ -161,7 +161,12 @@ def timestamp(value: object) -> str | None:
 
 def print_json(value: object) -> None:
     """Print a JSON document on one line."""
-    click.echo(json.dumps(value, ensure_ascii=False))
+    print_encoded_json(json.dumps(value, ensure_ascii=False))
+
+
+def print_encoded_json(document: str) -> None:
+    """Print an encoded JSON document, so that no text in it can control a terminal or reverse a line."""
+    click.echo(printable_json(document))
 
 
 def show(document: object, text: str, as_json: bool) -> None:

@@ -117,7 +117,7 @@ def _decode(line: bytes) -> WatchLine:
 
 def _print_json(batch: Batch) -> None:
     for line, _ in batch:
-        click.echo(line, nl=False)
+        output.print_encoded_json(line.decode().removesuffix("\n"))
 
 
 def _print_text(batch: Batch) -> None:

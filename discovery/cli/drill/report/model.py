@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Final
 
+from discovery.base.text import printable_json
 from discovery.cli.drill.report.evaluation import Measure, Observations, is_wrong
 from discovery.cli.drill.report.impact import AtRisk, Impact
 from discovery.cli.drill.report.observations import SERVFAIL, LeaderTerm, Mark, Reply, Span
@@ -185,7 +186,7 @@ def to_json(report: DrillReport) -> str:
         result_json["verdict"] = result.verdict
         for measure_json, measure in zip(result_json["measures"], result.measures, strict=True):
             measure_json["ok"] = measure.ok
-    return json.dumps(document, ensure_ascii=False, indent=1) + "\n"
+    return printable_json(json.dumps(document, ensure_ascii=False, indent=1)) + "\n"
 
 
 def build_timeline(observations: Observations, marks: Sequence[Mark], terms: Sequence[LeaderTerm]) -> Timeline:

@@ -23,6 +23,11 @@ def test_table_escapes_control_characters() -> None:
     assert output.table(("A",), [("\x1b[31mred\n",)]) == "A\n\\x1b[31mred\\n"
 
 
+def test_json_escapes_what_a_terminal_would_not_show(capsys) -> None:
+    output.print_json({"\u202e": "é\x1b\x7f\x9b\u2028\udc80\U000e0041"})
+    assert capsys.readouterr().out == '{"\\u202e": "é\\u001b\\u007f\\u009b\\u2028\\udc80\\udb40\\udc41"}\n'
+
+
 def test_ports_are_formatted_like_the_option() -> None:
     ports = [PortView("http", 80, "tcp"), PortView(None, 53, "udp")]
     assert output.ports(ports) == "http=80,53/udp"
