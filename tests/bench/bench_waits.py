@@ -65,7 +65,7 @@ COMMANDS = (
     ("maintenance on --address {address}", "maintenance off --address {address}"),
     ("service split web v1=90 v2=10", "service show web"),
     ("service set web --min-healthy 0.5",),
-    ("kv put app/color blue", "kv list app/", "kv delete app/ --prefix"),
+    ("kv put app/color blue", "kv list app/", "kv delete app/ --prefix --yes"),
     ("kv export config/",),
 )
 WORDS = ("billing-db", "host-12", "canary")  # a new search in each round, because a server caches its matches

@@ -69,7 +69,7 @@ def test_edge_is_the_first_container_host_and_leaves_and_returns(tmp_path):
         events = json.loads(n1.run("discovery events web --json"))["events"]
         assert [event["kind"] for event in events] == ["registered"]  # and not first without its cluster address
 
-        worker.run("discovery overlay remove")
+        worker.run("discovery overlay remove --yes")
         assert cluster_addresses() == [None]
         advice = "without the container network on worker"
         eventually(lambda: any(advice in each["what"] for each in n1.findings()), TIMEOUT_S, "the advice")
@@ -148,13 +148,13 @@ def test_removal_without_the_daemon_says_to_start_it(tmp_path):
         pid = n1.supervisor()
         n1.run(f"kill {pid}; while [ -e /proc/{pid}/exe ]; do sleep 0.05; done")
 
-        result = n1.machine.shell("discovery overlay remove")
+        result = n1.machine.shell("discovery overlay remove --yes")
 
         assert result.returncode == 1
         assert "the daemon does not run" in result.stderr
         assert "discovery" not in n1.run("ip link; nft list ruleset")
         n1.run(re.findall(r"`(setsid .+)`", result.stderr)[0])
-        eventually(lambda: n1.run("discovery overlay remove"), TIMEOUT_S, "the rest of the removal")
+        eventually(lambda: n1.run("discovery overlay remove --yes"), TIMEOUT_S, "the rest of the removal")
         assert "no host has the overlay" in n1.run("discovery overlay list")
         eventually(lambda: n1.resolve("web.default") == [web.address()], TIMEOUT_S, "the bridge address")
 

@@ -303,7 +303,7 @@ def test_overlay_needs_no_json_from_ip(hosts):
     edge.output("mv /usr/bin/ip /usr/bin/ip.real")
     edge.write("/usr/bin/ip", CRASHING_IP, 0o755)
     try:
-        edge.output("discovery overlay remove; discovery overlay add")
+        edge.output("discovery overlay remove --yes; discovery overlay add")
         wait_for_calls(hosts)
     finally:
         edge.output("mv /usr/bin/ip.real /usr/bin/ip")
@@ -321,13 +321,13 @@ def test_removal_gives_the_network_back_when_the_daemon_cannot_be_updated(hosts,
     node, edge = hosts
     edge.output(fault)
 
-    result = edge.shell("discovery overlay remove --wait 5s", timeout_s=300)
+    result = edge.shell("discovery overlay remove --yes --wait 5s", timeout_s=300)
 
     edge.output(repair)
     assert not re.search(r"discovery|10\.210\.", edge.output("ip address; ip route; nft list ruleset; iptables -S"))
     assert "overlay" not in edge.output("systemctl list-unit-files 'discovery*'")
     assert result.returncode == 0 or "run this command again" in result.stderr
-    eventually(lambda: edge.output("discovery overlay remove"), TIMEOUT_S, "the rest of the removal")
+    eventually(lambda: edge.output("discovery overlay remove --yes"), TIMEOUT_S, "the rest of the removal")
     assert list(blocks(node)) == ["n1"]
     edge.output("discovery overlay add")
 
@@ -383,7 +383,7 @@ def test_host_leaves_and_returns_and_keeps_its_block_through_a_restore(hosts):
     node, edge = hosts
     add, remove = code_blocks(GUIDE, "Add or remove a host")
 
-    edge.output(remove)
+    edge.output(remove.replace("overlay remove", "overlay remove --yes"))
     assert list(blocks(node)) == ["n1"]
     assert not re.search(r"discovery|10\.210\.", edge.output("ip address; ip route; nft list ruleset; iptables -S"))
     assert "overlay" not in edge.output("systemctl list-unit-files 'discovery*'")
@@ -437,7 +437,7 @@ def test_cut_off_edge_leaves_and_its_daemon_takes_over_the_engine(hosts):
     node, edge = hosts
     with cut_off(edge, node):
         eventually(lambda: edge.shell("curl --fail 127.0.0.1:8500/readyz").returncode, TIMEOUT_S, "the outage")
-        assert "could not tell the cluster" in edge.shell("discovery overlay remove").stderr
+        assert "could not tell the cluster" in edge.shell("discovery overlay remove --yes").stderr
         wait_for_answer(edge, "on-worker", "on-worker")
 
     edge.output("discovery overlay add")
@@ -449,9 +449,9 @@ def test_cut_off_edge_leaves_and_its_daemon_takes_over_the_engine(hosts):
 def test_interrupted_removal_is_completed(hosts):
     _, edge = hosts
     until_configured = """until grep -q 'overlay = ""' /etc/discovery/discovery.toml; do sleep 0.1; done"""
-    edge.output(f"discovery overlay remove & {until_configured}; kill -KILL $!")
+    edge.output(f"discovery overlay remove --yes & {until_configured}; kill -KILL $!")
 
-    edge.output("discovery overlay remove")
+    edge.output("discovery overlay remove --yes")
 
     assert list(blocks(edge)) == ["n1"]
     start(edge, "tracked", service="tracked")

@@ -36,7 +36,7 @@ def delete_dns_keys(host):
 
 def stop_tracking(host):
     undo_network, undo_docker, undo_podman, restart = code_blocks("guides/containers.md", "Stop tracking")
-    host.output(undo_network)
+    host.output(undo_network.replace("overlay remove", "overlay remove --yes"))
 
     if host.engine == "docker":
         delete_dns_keys(host)

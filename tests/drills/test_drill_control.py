@@ -73,7 +73,7 @@ def test_disruptive_scenario_requires_confirmation(procfile_cluster: ProcfileClu
     drill = procfile_cluster.drill(scenario)
     _, err = drill.communicate(timeout=60)
     assert drill.returncode == 2
-    assert "pass --yes" in err
+    assert "add --yes" in err
     assert procfile_cluster.supervisors() == before
 
 

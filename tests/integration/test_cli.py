@@ -61,7 +61,7 @@ def test_kv_lifecycle_from_put_to_delete(agent: Node) -> None:
     assert [item["key"] for item in as_json(agent, "kv", "list", "config/")["items"]] == ["config//ü +%", "config/a"]
     assert "config/a" in discovery(agent, "kv", "list", "config/a", "--strong")
     assert "412" in discovery(agent, "kv", "put", "config/a", "3", "--if-revision", "0", code=1)
-    assert as_json(agent, "kv", "delete", "config/", "--prefix")["deleted"] == 2
+    assert as_json(agent, "kv", "delete", "config/", "--prefix", "--yes")["deleted"] == 2
     assert "404" in discovery(agent, "kv", "get", "config/a", code=1)
 
 
@@ -89,7 +89,7 @@ def test_consul_keys_keep_their_flags_and_lock(agent: Node) -> None:
     assert page["items"][0]["flags"] == 7
     assert page["next"] == "t/50%"
     assert as_json(agent, "kv", "list", "--consul", "t/", "--after", "t/50%")["items"][0]["key"] == "t/b"
-    assert as_json(agent, "kv", "delete", "--consul", "t/", "--prefix")["deleted"] == 2
+    assert as_json(agent, "kv", "delete", "--consul", "t/", "--prefix", "--yes")["deleted"] == 2
     assert agent.request("GET", "/v1/kv/t/?recurse").status == 404
 
 
@@ -214,7 +214,7 @@ def test_terminal_asks_before_deleting_by_prefix(node: Node) -> None:
 
 @pytest.mark.long
 def test_terminal_counts_no_own_keys_that_a_delete_spares(node: Node) -> None:
-    discovery(node, "kv", "delete", "--consul", "--all")
+    discovery(node, "kv", "delete", "--consul", "--all", "--yes")
     discovery(node, "kv", "put", "--consul", "ask", "1")
 
     shown = on_terminal("kv", "delete", "consul/", "--prefix", "--all", typed="y\n")

@@ -12,12 +12,45 @@ import pytest
 
 from harness.cluster.cli import run_cli
 from harness.cluster.nodes import Node, free_port
+from harness.cluster.requirements import PROGRAM
 from harness.cluster.secured import SecuredCluster
 from harness.waiting import eventually
 
 
 def keys(*options: str) -> list[str]:
     return [item["key"] for item in json.loads(run_cli("kv", "list", "--strong", "--json", *options).stdout)["items"]]
+
+
+@pytest.mark.parametrize("arguments", ["stage/ --prefix", "stage/ --prefix --consul", "--all --json"])
+def test_script_deletes_several_keys_only_with_yes(agent: Node, arguments: str) -> None:
+    """``stage/`` is what an unset variable leaves of ``stage/$NAME``."""
+    run_cli("kv", "put", "stage/prod/color", "blue")
+    run_cli("kv", "put", "--consul", "stage/prod/color", "blue")
+    before = keys()
+
+    refusal = run_cli("kv", "delete", *arguments.split(), code=1, input="y\n")
+
+    assert "stage/prod/color" in refusal.stderr
+    assert "--yes" in refusal.stderr
+    assert keys() == before
+    run_cli("kv", "delete", "--all", "--yes")
+
+
+def test_json_holds_no_control_or_direction_character(agent: Node) -> None:
+    text = "é\x9b31m\u202eevil\U000e0041"
+    run_cli("register", "marks", "--id", "a", "--address", "10.0.0.5", "--ttl", "none", "--meta", f"note={text}")
+
+    printed = run_cli("instances", "marks", "--json").stdout
+    with subprocess.Popen([PROGRAM, "watch", "marks", "--json"], stdout=subprocess.PIPE, text=True) as watch:
+        try:
+            watched = next(line for line in watch.stdout if "evil" in line)
+        finally:
+            watch.terminate()
+
+    assert printed.strip().isprintable()
+    assert watched.strip().isprintable()
+    assert json.loads(printed)["instances"][0]["meta"]["note"] == text
+    assert json.loads(watched)["instance"]["meta"]["note"] == text
 
 
 def test_only_all_deletes_all_keys(agent: Node) -> None:
@@ -31,10 +64,10 @@ def test_only_all_deletes_all_keys(agent: Node) -> None:
     run_cli("kv", "delete", "config/", "--prefix", "--all", code=2)
     assert keys() == before
 
-    assert run_cli("kv", "delete", "/", "--prefix", "--all").stdout.startswith("deleted 1,")
-    assert run_cli("kv", "delete", "--all", "--consul").stdout.startswith("deleted 1,")
+    assert run_cli("kv", "delete", "/", "--prefix", "--all", "--yes").stdout.startswith("deleted 1,")
+    assert run_cli("kv", "delete", "--all", "--consul", "--yes").stdout.startswith("deleted 1,")
     assert "config/color" in keys()
-    run_cli("kv", "delete", "--all")
+    run_cli("kv", "delete", "--all", "--yes")
     assert keys() == []
 
 
@@ -120,7 +153,7 @@ def test_short_prefix_takes_no_other_keys_along(agent: Node) -> None:
     before = keys()
     assert "Consul" in run_cli("kv", "delete", "con", "--prefix", "--yes", code=2).stderr
     assert agent.request("DELETE", "kv/con?prefix=true").status == 400
-    assert "--yes" in run_cli("kv", "delete", "app", "--prefix", code=2).stderr
+    assert "app2/b" in run_cli("kv", "delete", "app", "--prefix", code=1).stderr
     assert keys() == before
     assert run_cli("kv", "delete", "app", "--prefix", "--yes").stdout.startswith("deleted 2,")
 

@@ -25,7 +25,7 @@ def test_maintenance_outlasts_clearing_all_keys_and_a_restart(secured: SecuredCl
         assert [item["key"] for item in listed] == ["config/color"]
         assert [item["key"] for item in json.loads(run_cli("kv", "export", env=env).stdout)] == ["config/color"]
 
-        assert run_cli("kv", "delete", "--all", env=env).stdout.startswith("deleted 1,")
+        assert run_cli("kv", "delete", "--all", "--yes", env=env).stdout.startswith("deleted 1,")
         assert "consul/hold/default/db/db-0" in run_cli("kv", "list", "consul/hold/", env=env).stdout
         assert resolved(host, "db.default") == ["127.0.3.2"]
 

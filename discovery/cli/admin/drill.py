@@ -14,7 +14,7 @@ import click
 from discovery.base import limits
 from discovery.base.system import user_files
 from discovery.base.text import printable
-from discovery.cli.common import options, output
+from discovery.cli.common import confirmation, options, output
 from discovery.cli.common.command import CONNECTION_SECTION, Command, as_usage_error
 from discovery.client.http import DEFAULT_SERVER
 lazy from discovery.cli.drill import provider
@@ -76,7 +76,7 @@ Exit codes: 0 all scenarios passed; 1 a scenario failed, the cluster was not hea
 )
 @click.argument("scenarios", nargs=-1, required=True, type=click.Choice(SCENARIO_NAMES), metavar="SCENARIO…")
 @options.file("--config", "plan", help="Plan file with the commands that kill and start nodes")
-@click.option("--yes", is_flag=True, help="Do not ask for confirmation")
+@options.yes
 @click.option(
     "--json",
     "json_file",
@@ -196,25 +196,19 @@ def _confirm(selection: ChosenScenarios, yes: bool) -> None:
     with_faults = ", ".join(scenario.name for scenario in selection.scenarios if scenario.actions)
     cuts_edge = any(scenario.cuts_edge for scenario in selection.scenarios)
     floods = any(scenario.floods for scenario in selection.scenarios)
-    is_disruptive = with_faults or cuts_edge or floods or selection.warnings
-    if is_disruptive:
-        for line in (*risk_lines(selection.at_risk), *blind_spots(selection.at_risk, selection.target.unqueried_edges)):
-            click.echo(printable(line), err=True)
-    if yes or not is_disruptive:
+    if not (with_faults or cuts_edge or floods or selection.warnings):
         return
+
+    effects = [*risk_lines(selection.at_risk), *blind_spots(selection.at_risk, selection.target.unqueried_edges)]
     if with_faults:
         assert selection.injector is not None
         means = selection.injector.description
-        click.echo(f"Its nodes will be killed, frozen or restarted ({with_faults}) using {means}.", err=True)
+        effects.append(f"Its nodes will be killed, frozen or restarted ({with_faults}) using {means}.")
     if cuts_edge:
-        click.echo("The edge on this host will be cut off: its services will leave DNS and lose their locks.", err=True)
+        effects.append("The edge on this host will be cut off: its services will leave DNS and lose their locks.")
     if floods:
-        click.echo("Its nodes will be flooded with reads, which delays the reads of other clients.", err=True)
-    for warning in selection.warnings:
-        click.echo(warning, err=True)
-    if not sys.stdin.isatty():
-        raise click.UsageError("cannot ask for confirmation because stdin is not a terminal; pass --yes")
-    click.confirm("Continue?", abort=True, err=True)
+        effects.append("Its nodes will be flooded with reads, which delays the reads of other clients.")
+    confirmation.ask([*effects, *selection.warnings], "run the drill", yes, refusal_code=2)
 
 
 def _write_reports(report: DrillReport, json_file: Path | None, html_file: Path | None) -> None:

@@ -13,7 +13,7 @@ import click
 
 from discovery.base.config.loader import load
 from discovery.base.errors import ConfigError, CorruptData, DiskFull, RegistryError
-from discovery.cli.common import output
+from discovery.cli.common import confirmation, options, output
 from discovery.cli.common.command import Command
 lazy from discovery.cli.admin.recover_live import RunningSurvivor
 lazy from discovery.client.http import Unreachable
@@ -28,7 +28,7 @@ In a pod, where the node cannot be stopped, follow docs/deploy/kubernetes-recove
 
 \b
 Exit codes: 0 recovered, 1 refused or failed, 2 usage or configuration."""
-WARNING: Final = """
+WARNING: Final = """\
 This node becomes the only member of a new cluster. Writes that had not reached it are lost.
 The other members are fenced off, even if they are still running.
 If a majority can be started with their data directories, do that instead."""
@@ -58,7 +58,7 @@ If the cluster is not from `discovery init`, start each other node on an empty d
 @click.option("--unfence", is_flag=True, help="Return a node that was fenced off by mistake to its old cluster")
 @click.option("--live", is_flag=True, help="Recover a running node that has no leader. It keeps answering DNS")
 @click.option("--dry-run", is_flag=True, help="Only check the node and describe its data")
-@click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation")
+@options.yes
 def recover(
     config: Path | None, data_dir: str | None, copy_to: Path | None, unfence: bool, live: bool, dry_run: bool, yes: bool
 ) -> None:
@@ -84,8 +84,7 @@ def recover(
             _describe(survivor, path, copy)
             if dry_run:
                 return
-            if not yes:
-                _confirm(WARNING, "Recover?")
+            confirmation.ask(WARNING.splitlines(), "recover", yes)
             survivor.recover(copy)
     except DirectoryInUse:
         output.fail(f"{path} is in use by a running node or another recovery; stop it first", hint=KUBERNETES_HINT)
@@ -109,8 +108,8 @@ def _recover_live(path: Path, copy: Path, dry_run: bool, yes: bool) -> None:
             click.echo(NOT_A_VOTER, err=True)
         if dry_run:
             return
+        confirmation.ask(WARNING.splitlines(), "recover", yes)
         if not yes:
-            _confirm(WARNING, "Recover?")
             survivor.check()  # the quorum may have returned during the question
         survivor.recover(copy)
     click.echo(f"{view.node} is now a cluster of one. Its previous data is in {copy}.")
@@ -123,8 +122,7 @@ def _unfence(survivor: Survivor, yes: bool) -> None:
         raise ConfigError("a recovery of this node was interrupted; finish it without --unfence")
     if not identity.fenced_by:
         raise ConfigError(f"{identity.node} is not fenced off, so there is nothing to undo")
-    if not yes:
-        _confirm(UNFENCE_WARNING, "Remove the fence?")
+    confirmation.ask(UNFENCE_WARNING.splitlines(), "remove the fence", yes)
     survivor.unfence()
     click.echo(f"{identity.node} is no longer fenced off. Start it with its usual options.")
 
@@ -154,11 +152,3 @@ def _describe(survivor: Survivor, path: Path, copy: Path) -> None:
         click.echo("Resuming an interrupted recovery; the data directory was already copied.")
     if not survivor.is_voter:
         click.echo(NOT_A_VOTER, err=True)
-
-
-def _confirm(warning: str, question: str) -> None:
-    click.echo(warning)
-    try:
-        click.confirm(question, abort=True)
-    except click.Abort:
-        output.fail("recovery was not confirmed and nothing has changed; use --yes in scripts")

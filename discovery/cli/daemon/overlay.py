@@ -81,18 +81,22 @@ def add(
 
 
 @overlay.command()
+@options.yes
 @commands.config_dir_option
 @commands.wait_option
-def remove(config_dir: Path | None, timeout_s: float) -> None:
+def remove(yes: bool, config_dir: Path | None, timeout_s: float) -> None:
     """Take this host out of the container network.
 
     Removes the unit, the interface and the rules, and gives the host's block back. Connections to cluster addresses
     end. Containers keep running, and the daemon restarts to register them itself. If the daemon or its configuration
     is broken, the command still removes the tunnel, and says what is left to do.
+
+    It first lists the host's services, their callers and its inactive copies, and asks. The rules that keep calls from
+    an inactive copy stay, until a reboot or until you repeat the command without such a copy.
     """
     layout = commands.layout_of(config_dir, timeout_s)
     with commands.running(layout) as progress:
-        daemon = overlay_removal.remove(layout, timeout_s, progress)
+        daemon = overlay_removal.remove(layout, timeout_s, progress, is_confirmed=yes)
     config = daemon.config
     click.echo(f"{config.id} does not have the overlay now\n{output.fields(daemon.runner.instructions())}")
     output.note("note: calls between its containers and other hosts now need published ports or routes")
@@ -162,7 +166,10 @@ def run(file: Path) -> None:
 
 @overlay.command()
 def down() -> None:
-    """Remove the tunnel and rules until the container process next runs."""
+    """Remove the tunnel and rules until the container process next runs.
+
+    The package's uninstallation runs this. It asks nothing, and also lets neighbors call inactive copies.
+    """
     try:
         control.remove()
         nftables.delete_fence()

@@ -3,7 +3,6 @@
 import base64
 import contextlib
 import os
-import sys
 from collections.abc import Mapping
 from http import HTTPStatus
 from typing import Any, Final
@@ -16,7 +15,7 @@ from discovery.base import limits
 from discovery.base.reserved_keys import catalog_names, core_keys, kv_entry, own_keys
 from discovery.base.system import user_files
 from discovery.base.text import counted
-from discovery.cli.common import decoding, options, output
+from discovery.cli.common import confirmation, decoding, options, output
 from discovery.cli.common.command import Group, as_usage_error
 from discovery.cli.common.targets import key_path
 from discovery.cli.services import kv_space, kv_transfer
@@ -24,6 +23,7 @@ from discovery.client import http
 
 _TOO_MANY_KEYS: Final = 413
 ATTEMPTS_MAX: Final = 10
+LISTED_MAX: Final = 20  # keys, before a question
 VALUE_CHARS_MAX: Final = 60  # in a table
 
 
@@ -162,20 +162,16 @@ def delete(
 ) -> None:
     """Delete KEY, the keys with a prefix, or all keys.
 
-    Also succeeds if the key does not exist. A very large number of keys is deleted in several transactions. On a
-    terminal, --prefix and --all ask first. Elsewhere, a prefix that does not end with / needs --yes. The prefix /, and
-    one such as con that covers the stored Consul keys, need --all too. The keys in which discovery keeps its own state
-    stay, unless KEY names their prefix.
+    Also succeeds if the key does not exist. A very large number of keys is deleted in several transactions. --prefix
+    and --all list the keys and ask, so a script needs --yes. The prefix /, and one such as con that covers the stored
+    Consul keys, need --all too. The keys in which discovery keeps its own state stay, unless KEY names their prefix.
     """
     _check_scope(key, prefix, consul, delete_all)
     key = key or ""
     prefix = prefix or delete_all
     stored = kv_space.stored(key, consul, prefix)
-    is_interactive = all(stream and stream.isatty() for stream in (sys.stdin, sys.stdout, sys.stderr))
-    if prefix and is_interactive and not (yes or as_json):
-        _confirm(key, stored, client)
-    elif prefix and not (yes or delete_all or key.endswith("/")):
-        raise click.UsageError(f"the prefix {key!r} also covers keys such as {key + '2/a'!r}; add a / or --yes")
+    if prefix and not yes:
+        _confirm(key, stored, consul, client)
     scope = {
         "prefix": "true" if prefix else None,
         "all": "true" if delete_all else None,  # the server also refuses a wide prefix without it
@@ -213,20 +209,28 @@ def _lists_more_than_it_deletes(prefix: str) -> bool:
     return own_keys.spared_by(prefix) != own_keys.hidden_from(prefix)
 
 
-def _confirm(prefix: str, stored: str, client: http.Client) -> None:
-    """Count the keys with a prefix, and exit with 1 unless the user agrees to delete them."""
+def _confirm(prefix: str, stored: str, consul: bool, client: http.Client) -> None:
+    """List the keys with a prefix, and exit with 1 unless the user agrees to delete them.
+
+    It also asks if there are none, so that a script without --yes fails in its first test.
+    """
     query = {"prefix": "true", "limit": limits.LIST_LIMIT_MAX, "consistency": "strong", "value_bytes": 0}
     pages = decoding.pages(lambda after: decoding.read(client, key_path(stored), Keys, after=after, **query))
     spared = own_keys.spared_by(stored)
     keys = [item.key for page in pages for item in page.items if own_keys.find(item.key) not in spared]
-    if keys:
-        of_consul = sum(key.startswith(catalog_names.KV) for key in keys)
-        amount = counted(len(keys), "key") + (f" ({of_consul} of Consul)" if of_consul else "")
-        if records := sum(own_keys.find(key) is not None for key in keys):
-            output.warn(f"{records} of these keys hold the state of discovery itself")
-        client.close()  # a firewall may drop the idle connection while the user decides
-        question = f"Delete {amount} with the prefix {prefix!r}?" if prefix else f"Delete everything: {amount}?"
-        click.confirm(question, abort=True, err=True)
+    client.close()  # a firewall may drop the idle connection while the user decides
+
+    effects = [f"  {catalog_names.kv_name(key) if consul else key}" for key in keys[:LISTED_MAX]]
+    if len(keys) > LISTED_MAX:
+        effects.append(f"  and {len(keys) - LISTED_MAX} more")
+    if records := sum(own_keys.find(key) is not None for key in keys):
+        effects.append(f"{records} of these keys hold the state of discovery itself.")
+
+    amount = counted(len(keys), "key")
+    if of_consul := sum(key.startswith(catalog_names.KV) for key in keys):
+        amount += f" ({of_consul} of Consul)"
+    action = f"delete {amount} with the prefix {prefix!r}" if prefix else f"delete all {amount}"
+    confirmation.ask(effects, action)
 
 
 def _delete_in_batches(prefix: str, scope: Mapping[str, object], client: http.Client) -> decoding.Decoded[Deleted]:

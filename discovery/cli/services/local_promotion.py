@@ -11,6 +11,7 @@ from discovery.api.schema.responses.settings import SettingsView
 from discovery.base.model import REPLICATED
 from discovery.base.naming.environments import namespace_in
 from discovery.base.system.state_file import StateFile
+from discovery.cli.common import confirmation
 from discovery.cli.setup import commands, overlay_runner, preflight, runners, steps
 from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.local import LocalDaemon
@@ -34,7 +35,7 @@ def promote(target: Service, host: str, config_dir: Path | None, is_confirmed: b
         roles = StateFile(directory / overlay_files.ROLES, HostRoles()).value
         _check_service(daemon, target, roles)
         if _key(target) not in roles.served_alone:
-            preflight.confirm(_warning(target, roles), f"serve {_name(target)} on {roles.host}", is_confirmed)
+            confirmation.ask(_warning(target, roles), f"serve {_name(target)} on {roles.host}", is_confirmed)
             _request(daemon, directory, _key(target))
     return daemon.config.id
 

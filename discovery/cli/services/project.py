@@ -11,15 +11,13 @@ from discovery.base.model import REPLICATED, is_name
 from discovery.base.naming import environments
 from discovery.base.syntax import inputs
 from discovery.base.text import brief
-from discovery.cli.common import decoding, options, output
+from discovery.cli.common import confirmation, decoding, options, output
 from discovery.cli.common.command import Group
 from discovery.cli.explain import copies
 from discovery.client import http
 from discovery.containers.model import compose
 lazy from discovery.cli.common import installation
 lazy from discovery.cli.explain.target import similar
-lazy from discovery.cli.setup import preflight
-lazy from discovery.cli.setup.errors import SetupError
 
 PATH: Final = http.path("projects")
 
@@ -103,7 +101,7 @@ def share(
     if found is not None and found.hosts and not found.is_shared:
         output.require_success(client.write("PUT", http.path("projects", name), body | {"dry_run": True}))
         lines = [f"The containers on these hosts will be one project, and reach each other: {brief(found.hosts)}"]
-        _confirm([*lines, *_services(listing, name)], f"share {name}", yes)
+        confirmation.ask([*lines, *_services(listing, name)], f"share {name}", yes)
     target = http.with_query(http.path("projects", name), {"force": "true" if force else None})
     output.require_success(client.write("PUT", target, body))
 
@@ -153,7 +151,7 @@ def release(name: str, host: str | None, yes: bool, as_json: bool, client: http.
     keeper = (host or "").lower()
     if found is not None and keeper in found.hosts and found.host != keeper and len(found.hosts) > 1:
         lines = [f"Only the containers on {keeper} will get the calls for {name}, whichever host is active now:"]
-        _confirm([*lines, *_services(listing, name)], f"release {name}", yes)
+        confirmation.ask([*lines, *_services(listing, name)], f"release {name}", yes)
     output.require_success(client.write("DELETE", http.with_query(http.path("projects", name), {"host": host})))
 
     effect = f"its containers of {name} keep their former roles until it has"
@@ -170,10 +168,3 @@ def _find(listing: ProjectList, name: str) -> ProjectView | None:
 
 def _services(listing: ProjectList, name: str) -> list[str]:
     return [f"  {each.name}: {copies.describe(each)}" for each in listing.services if each.namespace == name]
-
-
-def _confirm(lines: Sequence[str], action: str, yes: bool) -> None:
-    try:
-        preflight.confirm(lines, action, yes)
-    except SetupError as error:
-        output.fail(str(error), hint=error.hint)

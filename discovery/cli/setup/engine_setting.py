@@ -9,8 +9,8 @@ from typing import Any, Final
 
 from discovery.base.system import atomic_file, user_files
 from discovery.base.text import brief, printable
-from discovery.cli.common import output
-from discovery.cli.setup import engine_survey, name_servers, preflight, programs, runners
+from discovery.cli.common import confirmation, output
+from discovery.cli.setup import engine_survey, name_servers, programs, runners
 from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.layout import Layout, keep_copy, rewrite, write_setting
 from discovery.cli.setup.local import LocalDaemon
@@ -220,7 +220,7 @@ def _change(engine: Engine, url: str, needed: Mapping[str, Any], losses: Sequenc
     must_restart = is_docker and programs.succeeds("systemctl", "is-active", "docker.service")
     stops = _restart_effects(url) if must_restart and not is_confirmed else []
     if losses or stops:
-        preflight.confirm([*losses, *stops], "restart Docker" if stops else f"configure {engine.name}", is_confirmed)
+        confirmation.ask([*losses, *stops], "restart Docker" if stops else f"configure {engine.name}", is_confirmed)
 
     file = Path(os.path.realpath(engine.file))
     backup = _write(file, engine.edited(needed))

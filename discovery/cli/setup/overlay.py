@@ -24,7 +24,7 @@ from discovery.base.system import host as this_host
 from discovery.base.system.resources import Shortage
 from discovery.base.system.state_file import StateFile
 from discovery.base.traffic import nat
-from discovery.cli.common import decoding, output
+from discovery.cli.common import confirmation, decoding, output
 from discovery.cli.common.progress import Progress
 from discovery.cli.explain.obstacles import Fleet
 from discovery.cli.setup import adoption, containers, engine_survey, overlay_runner, preflight, runners
@@ -207,7 +207,7 @@ def approve(
     check_rules(rules, environment, current.environment)
     changed = msgspec.structs.replace(current, engines=all_engines, private_projects=True, environment=environment)
     if lines := _effects(daemon, current, changed, cluster):
-        preflight.confirm(lines, "change the container network", wanted.is_confirmed)
+        confirmation.ask(lines, "change the container network", wanted.is_confirmed)
     return wanted
 
 

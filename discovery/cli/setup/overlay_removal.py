@@ -7,37 +7,50 @@ configuration is invalid, the disk is full or the daemon hangs, and then says wh
 import contextlib
 import dataclasses
 import shutil
+import socket
 import time
 import tomllib
 from pathlib import Path
 from typing import Final
 
+from discovery.api.schema.responses.calls import Calls
+from discovery.api.schema.responses.instances import Instances
+from discovery.api.schema.responses.projects import ProjectList
 from discovery.base.errors import RegistryError
 from discovery.base.system import user_files
+from discovery.base.traffic import reach
+from discovery.cli.common import confirmation, output
 from discovery.cli.common.progress import Progress
-from discovery.cli.setup import containers, overlay, overlay_runner, preflight, runners, steps
+from discovery.cli.setup import containers, overlay, overlay_losses, overlay_runner, preflight, runners, steps
 from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.layout import Layout
 from discovery.cli.setup.local import LocalDaemon
-from discovery.client.http import Unreachable, path
+from discovery.client.http import Unreachable, path, with_query
 from discovery.client.problem import format_problem
+from discovery.client.service_names import Service
 from discovery.containers.model.overlay_files import REPORT
 from discovery.containers.network.kernel import control, nftables
+from discovery.containers.network.model.host import INTERFACE
 
 DRAIN_S_MAX: Final = 30
+_PROJECTS: Final = "projects?consistency=strong"
 _FAILURES: Final = (SetupError, RegistryError, Unreachable, user_files.InvalidFile, OSError)
 
 
-def remove(layout: Layout, timeout_s: float, progress: Progress) -> LocalDaemon:
-    """Remove the overlay, and return the daemon. Only ``layout.config_dir`` is used."""
+def remove(layout: Layout, timeout_s: float, progress: Progress, *, is_confirmed: bool) -> LocalDaemon:
+    """Ask the user, remove the overlay, and return the daemon. Only ``layout.config_dir`` is used."""
     preflight.require_root("the overlay")
+    reader = _readable_daemon(layout, timeout_s)
+    if reader is None or reader.config.containers.overlay or _has_tunnel():  # a repeat takes nothing more away
+        confirmation.ask(_losses(reader), "remove the container network", is_confirmed)
+    # The user may have taken long. Later, the restarted daemon may not have reported its containers yet.
+    keeps_fence = _may_have_inactive_copy(reader)
+
     try:
         daemon = _withdraw_addresses(steps.local_daemon(layout, timeout_s), progress)
     except _FAILURES as error:
-        if not layout.config.exists():  # the directory may be mistyped
-            raise
         layout = _with_data_dir(layout)
-        _close(layout)  # nothing renews the containers' leases then, so their cluster addresses leave DNS
+        _close(layout, keeps_fence)  # nothing renews the containers' leases then, so their addresses leave DNS
         with contextlib.suppress(OSError):  # a later process must not take those addresses for installed
             (overlay_runner.directory_of(layout) / REPORT).unlink()
         cause = error.detail if isinstance(error, RegistryError) else error
@@ -49,7 +62,7 @@ def remove(layout: Layout, timeout_s: float, progress: Progress) -> LocalDaemon:
 
     # The peers must stop trusting this host before it stops filtering its containers' packets.
     failure = _release_block(daemon)
-    _close(daemon.layout)
+    _close(daemon.layout, keeps_fence)
     shutil.rmtree(overlay_runner.directory_of(daemon.layout), ignore_errors=True)
     if failure:
         hint = "unless this host has left the cluster, run this command again when the daemon reaches a quorum"
@@ -59,6 +72,59 @@ def remove(layout: Layout, timeout_s: float, progress: Progress) -> LocalDaemon:
         message = "removed the overlay from this host, but could not tell the cluster, which still lists the host"
         raise SetupError(f"{message}. The request to release its block failed: {failure}", hint)
     return daemon
+
+
+def _readable_daemon(layout: Layout, timeout_s: float) -> LocalDaemon | None:
+    """Return the daemon, or ``None`` if its configuration is broken."""
+    try:
+        return steps.local_daemon(layout, timeout_s)
+    except _FAILURES:
+        if not layout.config.exists():  # the directory may be mistyped
+            raise
+        return None
+
+
+def _has_tunnel() -> bool:
+    return any(name == INTERFACE for _, name in socket.if_nameindex())
+
+
+def _read[Body](daemon: LocalDaemon, route: str, type: type[Body]) -> Body | None:
+    with contextlib.suppress(*_FAILURES):
+        return daemon.read(route, type)
+    return None
+
+
+def _losses(daemon: LocalDaemon | None) -> list[str]:
+    if daemon is None:
+        return overlay_losses.UNKNOWN
+    projects = _read(daemon, _PROJECTS, ProjectList)
+    if projects is None:
+        return overlay_losses.UNKNOWN
+    services = _services_on_network(daemon)
+    if services is None:
+        return overlay_losses.UNKNOWN
+    return overlay_losses.describe(daemon.config.id, services, projects, _read(daemon, "calls", Calls))
+
+
+def _services_on_network(daemon: LocalDaemon) -> set[Service] | None:
+    """Return the services that have an instance with a cluster address on this host, or ``None`` in doubt."""
+    services = set()
+    query = {"host": daemon.config.id}
+    while page := _read(daemon, with_query("instances", query), Instances):
+        containers = [each for each in page.instances if reach.CLUSTER_ADDRESS in each.meta]
+        services |= {Service(each.namespace, each.service) for each in containers}
+        if not page.next:
+            return services
+        query["after"] = page.next
+    return None
+
+
+def _may_have_inactive_copy(daemon: LocalDaemon | None) -> bool:
+    """Return False only if a leader says that this host has none."""
+    if daemon is None:
+        return True
+    projects = _read(daemon, _PROJECTS, ProjectList)
+    return projects is None or bool(overlay_losses.inactive_copies(daemon.config.id, projects))
 
 
 def _withdraw_addresses(daemon: LocalDaemon, progress: Progress) -> LocalDaemon:
@@ -90,12 +156,15 @@ def _release_block(daemon: LocalDaemon) -> str:
     return "" if response.ok else format_problem(response)
 
 
-def _close(layout: Layout) -> None:
+def _close(layout: Layout, keeps_fence: bool) -> None:
     try:
         overlay_runner.uninstall(layout)
     finally:
         control.remove()
-        nftables.delete_fence()
+        if not keeps_fence:
+            nftables.delete_fence()
+        elif nftables.has_fence():
+            output.warn(overlay_losses.FENCE_STAYS)
 
 
 def _with_data_dir(layout: Layout) -> Layout:

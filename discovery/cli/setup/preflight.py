@@ -5,16 +5,12 @@ import errno
 import hashlib
 import os
 import socket
-import sys
 from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
-import click
-
 from discovery.base.credentials import client_tls
 from discovery.base.syntax import inputs
-from discovery.cli.common import output
 from discovery.cli.setup.configuration import HostIdentity, Member
 from discovery.cli.setup.errors import FIREWALL_HINT, SetupError
 from discovery.cli.setup.layout import Layout
@@ -32,21 +28,6 @@ def exclusive(layout: Layout) -> Iterator[None]:
         except OSError as error:
             raise SetupError(f"another command is setting up {layout.config_dir}", "wait until it ends") from error
         yield
-
-
-def confirm(lines: Sequence[str], action: str, is_confirmed: bool = False) -> None:
-    """Show what an action will do, and ask for it. Raises SetupError unless the user agrees."""
-    for line in lines:
-        output.note(line)
-    if is_confirmed:
-        return
-    if sys.stdin is None or not sys.stdin.isatty():
-        message = f"refusing to {action} without confirmation, because stdin is not a terminal"
-        raise SetupError(message, "nothing has changed. To go ahead, add --yes")
-    with contextlib.suppress(click.Abort):
-        if click.confirm(f"{action[0].upper()}{action[1:]}?", err=True):
-            return
-    raise SetupError("not confirmed, so nothing has changed")
 
 
 def require_root(subject: str) -> None:

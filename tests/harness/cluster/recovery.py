@@ -64,8 +64,8 @@ def wipe(node: Node) -> None:
 
 
 def recover(node: Node, *options: str, code: int = 0) -> str:
-    argv = [*COMMAND, "recover", "--data-dir", str(node.data), *options]
-    result = subprocess.run(argv, input="y\n", capture_output=True, text=True, timeout=60, check=False)  # noqa: S603
+    argv = [*COMMAND, "recover", "--data-dir", str(node.data), "--yes", *options]
+    result = subprocess.run(argv, capture_output=True, text=True, timeout=60, check=False)  # noqa: S603
     assert result.returncode == code, result.stdout + result.stderr
     return result.stdout + result.stderr
 

@@ -447,9 +447,9 @@ def test_edge_that_cannot_verify_its_own_token_points_to_a_revocation(cli, serve
 
 def test_deletion_does_not_reuse_the_connection_that_waited_for_the_user(server, monkeypatch):
     server.respond_with((200, {"items": [KEY | {"key": "a/b"}], "revision": 9}))
-    monkeypatch.setattr("click.confirm", lambda *_, **__: True)
+    monkeypatch.setattr("discovery.cli.common.confirmation.ask", lambda *_, **__: True)
     with Client([server.url]) as client:
-        kv._confirm("a/", "a/", client)
+        kv._confirm("a/", "a/", False, client)
         client.write("DELETE", "/api/v1/kv/a/")
     listing, deletion = server.requests
     assert deletion.port != listing.port

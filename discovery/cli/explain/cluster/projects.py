@@ -13,11 +13,12 @@ from discovery.cli.explain.obstacles import Fleet
 def check_copies(facts: ClusterFacts) -> Iterator[Finding]:
     """Report the services that are on several hosts, although nobody has said so."""
     failed = {agent.name for agent in facts.agents if agent.status != "alive"}  # those are reported anyway
+    unfenced = set(Fleet(facts.agents).only_tracking())
     for service in facts.projects.services if facts.projects else ():
-        yield from _check_service(service, failed)
+        yield from _check_service(service, failed, unfenced)
 
 
-def _check_service(service: ServiceHosts, failed: Collection[str]) -> Iterator[Finding]:
+def _check_service(service: ServiceHosts, failed: Collection[str], unfenced: Collection[str]) -> Iterator[Finding]:
     name = f"{service.name}.{service.namespace}"
     if service.is_unconfirmed:
         what = (
@@ -57,6 +58,12 @@ def _check_service(service: ServiceHosts, failed: Collection[str]) -> Iterator[F
             what = f"has a copy of {name} that is stopped or not registered, but hides the name from its neighbors"
             what += f". The active host is {active_host}"
             yield Finding("problem", host, what, copies.unregistered_remedy(host))
+        elif copy.role == "inactive" and host in unfenced:
+            what = (
+                f"has an inactive copy of {name}, whose active host is {active_host}, but lacks the container network. "
+                "The copy's neighbors may reach it by its bare name"
+            )
+            yield Finding("problem", host, what, f"run `discovery overlay add` there; or {remedy}")
         elif copy.role == "inactive":
             what = f"has an inactive copy of {name}, whose active host is {active_host}"
             yield Finding("problem", host, f"{what}. The copy gets no calls, but its own work goes on", remedy)

@@ -7,7 +7,6 @@ import signal
 from collections.abc import Callable, Iterator
 from typing import Any, cast
 
-import click
 import pytest
 
 from discovery.cli.admin import drill
@@ -81,8 +80,9 @@ def test_sighup_is_ignored_under_nohup(monkeypatch: pytest.MonkeyPatch) -> None:
         run_with_signal(monkeypatch, signal.SIGHUP, timeout_s=0.1)
 
 
-def test_confirmation_without_a_terminal_suggests_yes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_confirmation_without_a_terminal_suggests_yes(monkeypatch: pytest.MonkeyPatch, capsys) -> None:
     monkeypatch.setattr("sys.stdin", io.StringIO())
     selection = runner.ChosenScenarios(TargetCluster(cast(Any, None), []), None, [SCENARIOS["read-storm"]], [])
-    with pytest.raises(click.UsageError, match="stdin is not a terminal; pass --yes"):
+    with pytest.raises(SystemExit, match="2"):
         drill._confirm(selection, yes=False)
+    assert "add --yes" in capsys.readouterr().err

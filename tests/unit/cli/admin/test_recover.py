@@ -44,7 +44,7 @@ def test_recover_keeps_uncommitted_entries_and_a_private_copy(data):
     before = contents(data)
     with open_survivor(data) as old:
         assert old.uncommitted == 1
-    assert recover(data, answer="y\n").exit_code == 0
+    assert recover(data, "--yes").exit_code == 0
     assert contents(data) == before
     with open_survivor(data) as new:
         assert new.store.key("config/k9") is None  # deleted by the uncommitted entry
@@ -55,8 +55,8 @@ def test_recover_keeps_uncommitted_entries_and_a_private_copy(data):
     assert not any(path.stat().st_mode & 0o077 for path in (copy, *copy.rglob("*")))
 
 
-@pytest.mark.parametrize("answer", ["", "\n", "n\n"])
-def test_recover_changes_nothing_without_confirmation(data, answer):
+@pytest.mark.parametrize("answer", ["", "n\n", "y\n"])
+def test_recover_changes_nothing_without_a_terminal(data, answer):
     result = recover(data, answer=answer)
     assert (result.exit_code, "--yes" in result.output) == (1, True)
     assert files(data) == files(ORIGINAL)

@@ -202,7 +202,7 @@ def test_replacement_keeps_the_engines_own_domains_and_options(host):
 )
 def test_what_containers_cannot_keep_is_listed_before_the_change(host, capsys, line, loss):
     host.resolv_conf.write_text(line)
-    with pytest.raises(SetupError, match="without confirmation"):
+    with pytest.raises(SystemExit):
         host.configure()
     assert loss in capsys.readouterr().err
     host.configure(yes=True)
@@ -222,7 +222,7 @@ def test_network_that_would_lose_dns_is_listed_before_the_change(host, capsys, r
     host.release = release or host.release
     host.networks["lan"] = network
 
-    with pytest.raises(SetupError, match="without confirmation"):
+    with pytest.raises(SystemExit):
         host.configure()
 
     listed = capsys.readouterr().err
@@ -285,7 +285,7 @@ def test_running_containers_need_a_terminal_or_yes(host, monkeypatch, capsys):
     host.running = ["db"]
     monkeypatch.setattr("sys.stdin", io.StringIO("y\n"))
 
-    with pytest.raises(SetupError, match="refusing to restart Docker"):
+    with pytest.raises(SystemExit):
         host.configure()
 
     assert "stops its running containers: db" in capsys.readouterr().err
