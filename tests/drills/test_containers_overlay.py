@@ -72,7 +72,7 @@ def test_edge_is_the_first_container_host_and_leaves_and_returns(tmp_path):
         worker.run("discovery overlay remove --yes")
         assert cluster_addresses() == [None]
         advice = "without the container network on worker"
-        eventually(lambda: any(advice in each["what"] for each in n1.findings()), TIMEOUT_S, "the advice")
+        eventually(lambda: advice in n1.machine.shell("discovery status --json").stdout, TIMEOUT_S, "the advice")
         assert "run `discovery overlay add`" in worker.set_up(n1.run("discovery tokens join --edge --containers"))
 
         worker.run("discovery overlay add")
