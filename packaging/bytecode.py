@@ -16,7 +16,8 @@ from pathlib import Path
 
 # These never read the annotations or docstrings of their own functions. Other libraries do, also the standard one.
 STRIPPED = ("packages/discovery/", "packages/aiohttp/")
-DOCUMENTED = ("packages/discovery/cli/", "packages/discovery/api/")  # for --help and the OpenAPI document
+# These have commands and routes, whose docstrings become --help and the OpenAPI document.
+DOCUMENTED = ("packages/discovery/cli/", "packages/discovery/api/", "packages/discovery/integrations/")
 UNCHECKED_HASH = (1).to_bytes(4, "little")  # PEP 552: the bytecode stays valid whatever happens to the files' times
 
 

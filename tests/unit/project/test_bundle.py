@@ -1,9 +1,12 @@
-"""The maintainer that packaging/bundle.py gives the Debian package. tests/drills/test_packages.py tests the builds."""
+"""The Debian package's maintainer and docstrings. tests/drills/test_packages.py tests the builds."""
 
 import runpy
 
+import click
 import pytest
 
+from discovery.api.routes import ROUTES
+from discovery.cli.root import group
 from harness.dev.tree import ROOT
 
 
@@ -33,3 +36,22 @@ def test_default_maintainer_is_nobody_and_gives_a_warning(maintainer, capsys):
 def test_invalid_maintainer_is_refused(maintainer, name, address, variable):
     with pytest.raises(SystemExit, match=variable):
         maintainer(name, address)
+
+
+def command_functions(command):
+    if command.callback:
+        yield command.callback
+    if isinstance(command, click.Group):
+        context = click.Context(command)
+        for name in command.list_commands(context):
+            yield from command_functions(command.get_command(context, name))
+
+
+def test_bytecode_keeps_the_docstrings_that_describe_commands_and_routes():
+    documented = runpy.run_path(str(ROOT / "packaging/bytecode.py"))["DOCUMENTED"]
+    handlers = [endpoint.handler for route in ROUTES for endpoint in route.methods.values()]
+    functions = [*command_functions(group), *handlers]
+
+    paths = {f"packages/{function.__module__.replace('.', '/')}" for function in functions}
+
+    assert {path for path in paths if not path.startswith(documented)} == set()
