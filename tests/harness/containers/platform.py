@@ -11,7 +11,7 @@ from harness.cluster.build import cache
 from harness.cluster.container_site import TIMEOUT_S, Site
 from harness.cluster.debian_hosts import SOCKETS, WITH_PYTHON, Host, boot_all, code_blocks, copy_source, debian_hosts
 from harness.cluster.hosts import run
-from harness.cluster.releases import RELEASES
+from harness.cluster.releases import RELEASES, running_from
 from harness.cluster.requirements import require
 from harness.cluster.setup_hosts import join_commands
 from harness.containers import workloads
@@ -49,7 +49,8 @@ def dist_of(release: str) -> Path:
             dist = source / "dist"
             copy_source(source, release)
             run(f"{source}/packaging/build-python", sys.executable, str(dist))
-            run(sys.executable, f"{source}/packaging/bundle.py", "build", str(dist))
+            # The script imports `discovery`, which must be that of the release.
+            run(*running_from(source), sys.executable, f"{source}/packaging/bundle.py", "build", str(dist))
             dist.rename(target)
     return target
 
