@@ -199,8 +199,6 @@ def test_package_gives_a_cluster_that_serves_through_an_upgrade_and_keeps_its_da
         check_tracking(hosts, worker, "podman")
         for host in n1, worker:
             assert host.show("FragmentPath") == "/usr/lib/systemd/system/discovery.service"
-            assert host.output("systemd-analyze verify --man=no discovery.service 2>&1") == ""
-            assert host.show("MemoryLow", "system.slice") != "0"
             host.output("systemctl reload discovery")
 
         n1.output(REGISTER)
@@ -212,6 +210,8 @@ def test_package_gives_a_cluster_that_serves_through_an_upgrade_and_keeps_its_da
                 follow(host, "upgrade.md", "Upgrade the package")
                 assert running_releases(host) == {__version__}
                 assert len(host.output("ls /opt/discovery/versions").split()) == 1
+                assert host.show("MemoryLow", "system.slice") != "0"
+                assert host.output("systemd-analyze verify --man=no discovery.service 2>&1") == ""
         assert [host.show("MainPID") for host in hosts] == pids
         assert running_releases(n2, "discovery-attend") == {__version__}
         check_tracking(hosts, n2, "podman")
