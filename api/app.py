@@ -12,7 +12,7 @@ import msgspec
 
 from discovery.api import caller as callers
 from discovery.api.admission import Admission
-from discovery.api.auth import Authorizer, audited, make_authorizer
+from discovery.api.auth import Authorizer, EdgeAuthorizer, audited, make_authorizer
 from discovery.api.dispatch import Dispatcher
 from discovery.api.edge.forwarder import Forwarder, Link
 from discovery.api.edge.routes import KeyReads, at_edge
@@ -200,9 +200,9 @@ class App:
         """Identify the client or edge that sent a request to this process."""
         return self._callers.direct(call.request)
 
-    def rejects_anonymous_reads(self) -> bool:
-        """Return whether every read needs a token."""
-        return self.authorizer is not None and self.authorizer.rejects_anonymous_reads()
+    def anonymous_policy(self) -> str:
+        """Return ``http.anonymous``, or the value that an edge has inherited."""
+        return self.authorizer.policy if isinstance(self.authorizer, EdgeAuthorizer) else self.anonymous
 
     def recheck_token(self, call: Call) -> None:
         """Check the token again after a wait. Raises Unauthorized if it has expired or was revoked."""
@@ -270,8 +270,7 @@ def _stricter_authorizers(
     registry: ServedRegistry, settings: ApiSettings, tokens: TokenIndex
 ) -> dict[str, Authorizer | None]:
     """Return the authorizers for requests from edges that allow anonymous clients less than this node does."""
-    own_level = acl.LEVEL.get(settings.anonymous, 0)
-    stricter = [anonymous for anonymous in ("none", "read", "register") if acl.LEVEL.get(anonymous, 0) < own_level]
+    stricter = list(acl.ANONYMOUS)[: acl.anonymous_rank(settings.anonymous)]
     return {anonymous: make_authorizer(registry, anonymous, settings.own, tokens) for anonymous in stricter}
 
 

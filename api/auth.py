@@ -26,7 +26,7 @@ from discovery.api.request import containers
 from discovery.api.request.context import Call
 from discovery.api.request.facts import Fact
 from discovery.api.request.router import Endpoint, Route, Scope
-from discovery.api.request.token_access import EdgeAccess, TokenAccess, access_of
+from discovery.api.request.token_access import EdgeAccess, TokenAccess, access_of, require_follower
 from discovery.api.schema import codec
 from discovery.base import limits
 from discovery.base.access import acl, host_tokens, token_lifecycle
@@ -45,6 +45,8 @@ RECHECK_INTERVAL_S: Final = 2.0  # how often the tokens of open watches are chec
 CATCH_UP_INTERVAL_S: Final = 0.05  # limits the load that unknown tokens can put on the leader
 _TOKEN_PATHS: Final = ("/api/v1/tokens/", "/v1/acl/")
 _CONSUL_TOKEN: Final = istr("X-Consul-Token")
+_POLICY_BY_ACCESS: Final = {access: policy for policy, access in acl.ANONYMOUS.items()} | {acl.FULL: "read"}
+"""The policy that an edge's open request relies on, by the permissions that it got without a token."""
 
 
 def _path_resources(call: Call) -> Sequence[AccessTarget]:
@@ -119,7 +121,7 @@ class Authorizer:
         index: TokenIndex | None = None,
     ) -> None:
         self._registry: Final = registry
-        self._anonymous: Final = anonymous
+        self._anonymous = anonymous
         self._index: Final = index or TokenIndex(lambda: registry.store.token_table, local_token)
         self._wall_clock: Final = wall_clock
         self._access_by_name: Final[dict[str, TokenAccess]] = {}
@@ -142,6 +144,11 @@ class Authorizer:
                     raise Unauthorized("a token is required: make it the password in the URL (eureka:TOKEN@HOST)")
                 raise permission_error(access, endpoint.permission, "anything")
             return
+        if endpoint.scope == "edge":
+            if not access.allows_any("read"):  # a 401 tells an edge that the cluster requires tokens
+                raise permission_error(access, "read", "the feed")
+            require_follower(access)
+            return
         resources = _RESOURCES_BY_SCOPE[endpoint.scope](call)
         if isinstance(access, EdgeAccess) and endpoint.scope in ("instance", "holder"):
             if containers.authorize_service(call, resources[0]) and endpoint.scope == "holder":
@@ -163,10 +170,6 @@ class Authorizer:
         if not is_known_to_edge:
             await self._registry.barrier()
         containers.require_own_lease(call, names, lease)
-
-    def rejects_anonymous_reads(self) -> bool:
-        """Return whether every read needs a token."""
-        return not self._anonymous.allows_any("read")
 
     def _hides_keys(self) -> bool:
         state = self._registry.store.key
@@ -198,7 +201,7 @@ class Authorizer:
             )
         self._index.note_use(token, now_ms)
         access = self._access_by_name.get(name)
-        if access is None or access.token is not token:
+        if access is None or access.token is not token or access.anonymous is not self._anonymous:
             if len(self._access_by_name) > 2 * len(self._registry.store.token_table):  # most were revoked
                 self._access_by_name.clear()
             access = self._access_by_name[name] = access_of(token, self._anonymous, self._hides_keys)
@@ -207,7 +210,7 @@ class Authorizer:
     def recheck(self, access: Access) -> None:
         """Check an earlier authorization again. Raises Unauthorized if its token has since expired or been revoked."""
         if isinstance(access, TokenAccess) and not self._is_valid(access.token):
-            raise Unauthorized("this token has expired or was revoked")
+            raise Unauthorized("this token has expired or was revoked, or its rules have changed")
         if isinstance(access, EdgeAccess) and not all(access.allows("read", keys) for keys in access.reads_keys):
             raise Unauthorized("the cluster now keeps keys off edges: use a token that may read these keys")
 
@@ -221,7 +224,7 @@ class Authorizer:
     @contextlib.contextmanager
     def on_token_invalid(self, access: Access, end: Callable[[], object]) -> Iterator[None]:
         """Call ``end`` if the token expires or is revoked within the block."""
-        if access is self._anonymous:
+        if access is self._anonymous and not isinstance(self, EdgeAuthorizer):  # only an edge's policy can change
             yield
             return
         key = object()
@@ -294,32 +297,47 @@ class Authorizer:
 class EdgeRegistry(Protocol):
     """The part of :class:`discovery.daemon.edge.replica.Replica` that an :class:`EdgeAuthorizer` needs."""
 
-    token_required: bool
+    anonymous: str
 
 
 class EdgeAuthorizer(Authorizer):
-    """The authorizer of an edge. It checks tokens only while the cluster refuses anonymous reads.
+    """The authorizer of an edge. It checks tokens only for what the cluster does not let everybody read.
 
     A node authorizes every other request when the edge forwards it, so reading is the only permission to inherit.
     """
 
     def __init__(self, registry: ServedRegistry, local_token: Token | None, index: TokenIndex | None = None) -> None:
-        super().__init__(registry, acl.global_access("none"), local_token, index=index)
+        super().__init__(registry, acl.ANONYMOUS["none"], local_token, index=index)
         assert isinstance(registry, EdgeRegistry)
         self._edge: Final[EdgeRegistry] = registry
 
-    async def authorize(self, call: Call, endpoint: Endpoint) -> None:
-        """Authorize the request if the cluster requires a token. Raises Unauthorized, Forbidden."""
-        if self._edge.token_required:
-            await super().authorize(call, endpoint)
+    @property
+    def policy(self) -> str:
+        """The cluster's ``http.anonymous``."""
+        return self._edge.anonymous
 
-    def rejects_anonymous_reads(self) -> bool:
-        """Return whether the cluster does."""
-        return self._edge.token_required
+    @property
+    def checks_reads(self) -> bool:
+        """Whether some reads, besides that of the feed, need a token."""
+        return self._edge.anonymous in acl.HIDES_KEYS
+
+    async def authorize(self, call: Call, endpoint: Endpoint) -> None:
+        """Authorize the request if the cluster may require a token for it. Raises Unauthorized, Forbidden."""
+        is_feed = endpoint.scope == "edge"
+        if self.checks_reads or (is_feed and self.policy == "read"):
+            await super().authorize(call, endpoint)
+        elif is_feed:
+            call.access = acl.ANONYMOUS["register"]  # so that :meth:`recheck` tells it from other reads
+
+    async def authenticate(self, text: str) -> Access:
+        """Return the permissions of a token under the cluster's current policy. Raises Unauthorized, Unavailable."""
+        self._anonymous = acl.ANONYMOUS[self._edge.anonymous]
+        return await super().authenticate(text)
 
     def recheck(self, access: Access) -> None:
-        """Also reject a waiting request that was admitted before tokens were required. Raises Unauthorized."""
-        if access is acl.FULL and self._edge.token_required:
+        """Also reject a waiting request that was admitted under a wider policy. Raises Unauthorized."""
+        without_token = access.anonymous if isinstance(access, TokenAccess) else access
+        if acl.anonymous_rank(self.policy) < acl.anonymous_rank(_POLICY_BY_ACCESS.get(without_token, "none")):
             raise Unauthorized("the cluster now requires a token: repeat the request with one")
         super().recheck(access)
 
@@ -332,7 +350,7 @@ def make_authorizer(
         return EdgeAuthorizer(registry, local_token, index)
     if anonymous == "operate":
         return None
-    return Authorizer(registry, acl.global_access(anonymous), local_token, index=index)
+    return Authorizer(registry, acl.ANONYMOUS[anonymous], local_token, index=index)
 
 
 def request_token(call: Call) -> str:

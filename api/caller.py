@@ -20,7 +20,8 @@ from discovery.api.http.problem import BadRequest
 from discovery.api.http.server import client_of, connection_of
 from discovery.api.request.client_place import HostNetworks
 from discovery.api.request.context import CLIENT, Call
-from discovery.api.request.token_access import AGENT_RULE, speaks_for
+from discovery.api.request.token_access import speaks_for
+from discovery.base.access.stored_rules import AGENT_RULE
 from discovery.base.errors import Forbidden, NotApplied, Unauthorized
 from discovery.base.model import is_host_name, is_label
 from discovery.base.reserved_keys import catalog_names, catalog_records, core_keys

@@ -265,7 +265,7 @@ def verified_access(host: RecordKeeper, call: Call) -> Access | None:
         return None
     secret = host.proofs.secret_of(text)
     if secret is not None:
-        return access_of(secret, acl.global_access("none"), lambda: True)
+        return access_of(secret, acl.ANONYMOUS["none"], lambda: True)
     has_expired = bool(text and host.store.token_table)
     return call.access if host.proofs.needs_no_token and not has_expired else None
 

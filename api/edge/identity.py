@@ -101,8 +101,8 @@ class Identity:
         """Return the header that caps anonymous permissions: the strictest of this edge and the ones before it."""
         own = [self._anonymous] if self.has_policy and not self.has_local_token(call) else []
         earlier = [call.request.headers.get(ANONYMOUS, "")] if is_relayed(call) else []
-        policies = [policy for policy in own + earlier if policy in ("none", "read", "register")]
-        return {ANONYMOUS: min(policies, key=lambda policy: acl.LEVEL.get(policy, 0))} if policies else {}
+        policies = [policy for policy in own + earlier if policy in acl.ANONYMOUS]
+        return {ANONYMOUS: min(policies, key=acl.anonymous_rank)} if policies else {}
 
     def own_description(self, address: str, place: str, agent: str = "") -> dict[str, str]:
         """Return the headers that describe a client of this edge."""

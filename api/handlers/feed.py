@@ -16,7 +16,7 @@ from discovery.api.request.context import REVISION, ZONE, Call
 from discovery.api.request.router import Endpoint, Route
 from discovery.api.request.token_access import speaks_for
 from discovery.api.watch.encoding import Format
-from discovery.base.access import host_tokens
+from discovery.base.access import acl, host_tokens
 from discovery.base.errors import Unavailable
 from discovery.base.reserved_keys import edge_keys
 from discovery.base.reserved_keys.agents import SETTINGS_KEY
@@ -58,7 +58,9 @@ def _old_edge(call: Call) -> str | None:
 
 
 def _policy_header(call: Call) -> dict[str, str]:
-    return {edge_frames.TOKEN_REQUIRED_HEADER: "true" if call.app.rejects_anonymous_reads() else "false"}
+    policy = call.app.anonymous_policy()
+    is_required = "true" if policy in acl.HIDES_KEYS else "false"
+    return {edge_frames.ANONYMOUS_HEADER: policy, edge_frames.TOKEN_REQUIRED_HEADER: is_required}
 
 
 async def _send_state(call: Call) -> web.StreamResponse:
@@ -89,7 +91,7 @@ ROUTES: Final = (
             kind="stream",
             responses={200: {edge_frames.STATE_TYPE: bytes, edge_frames.CONTENT_TYPE: bytes}},
             permission="read",
-            scope="all",
+            scope="edge",
         ),
     ),
 )

@@ -471,9 +471,10 @@ async def list_all(call: Call) -> web.StreamResponse:
     index = store.index_of_catalog()
     revision = store.revision
     namespaces = instance_search.requested_namespaces(call)
-    matches = instance_search.in_namespaces(call, instance_search.list_filters(call), namespaces, page.after)
+    filters = instance_search.list_filters(call)
+    matches = instance_search.in_namespaces(call, filters, namespaces, page.after)
     records, next_after = await take_page(matches, page.limit, _full_name, json_size)
-    return await _page_response(call, records, next_after, index, revision)
+    return await _page_response(call, records, next_after, index, revision, address_owner=filters.addressed_service)
 
 
 def json_size(record: InstanceRecord) -> int:
@@ -496,6 +497,7 @@ async def _page_response(
     index: int,
     revision: int,
     settings: SettingsView | None = None,
+    address_owner: tuple[str, str] | None = None,
 ) -> web.StreamResponse:
     items = await instance_views(call, records)
     if call.flag("consul"):
@@ -506,9 +508,11 @@ async def _page_response(
         async for item in in_slices(items):
             address = instance_search.service_address(call.store, item.namespace, item.service, wanted)
             item.service_address = address or msgspec.UNSET
-    body = codec.encode(list_body(items, next_after, revision, settings))
+    body = list_body(items, next_after, revision, settings)
+    if address_owner is not None and call.can_read(*address_owner):
+        body.address_owner = "/".join(address_owner)
     headers = {} if settings is None else call.selection_headers()
-    return call.bytes_response(body, index, revision, JSON, headers | call.viewpoint_headers())
+    return call.bytes_response(codec.encode(body), index, revision, JSON, headers | call.viewpoint_headers())
 
 
 async def instance_views(call: Call, records: Sequence[InstanceRecord]) -> list[InstanceView]:

@@ -98,6 +98,7 @@ class AllInstances(msgspec.Struct, kw_only=True):
     services: list[ServiceSummary] | msgspec.UnsetType = msgspec.UNSET
     details: ServiceDetails | msgspec.UnsetType = msgspec.UNSET
     next: str | msgspec.UnsetType = msgspec.UNSET
+    address_owner: str | msgspec.UnsetType = msgspec.UNSET
     failures: list[EventView] | msgspec.UnsetType = msgspec.UNSET
     hosts: dict[str, int] | msgspec.UnsetType = msgspec.UNSET
     critical_hosts: dict[str, int] | msgspec.UnsetType = msgspec.UNSET

@@ -1,4 +1,4 @@
-"""Handlers for tokens: create, list, rotate, extend and revoke. A secret appears only in the response that makes it."""
+"""Handlers for tokens: create, list, change, rotate, extend and revoke. Only one response has each secret."""
 
 import contextlib
 from collections.abc import Callable, Mapping
@@ -18,7 +18,7 @@ from discovery.api.schema.requests import LABEL
 from discovery.api.schema.responses.tokens import NewToken, OldSecretView, RevokedToken, RotatedToken, Tokens, TokenView
 from discovery.api.schema.types import DURATION, TEXT, Body, Field, Kind, described, list_of, nullable
 from discovery.base import limits
-from discovery.base.access import acl, join_token, token_lifecycle
+from discovery.base.access import acl, host_tokens, join_token, stored_rules, token_lifecycle
 from discovery.base.command import DropToken, PutToken, ReplaceToken, Written
 from discovery.base.credentials import tokens
 from discovery.base.errors import Conflict, InvalidInput, NotApplied, NotFound, PreconditionFailed
@@ -54,14 +54,15 @@ def _name_as_given(field: str, value: object) -> object:
 
 
 RULE: Final = described(Kind(_rule, {"type": "string"}), "A permission, optionally followed by its scope")
+_ALLOW: Final = Field(
+    list_of(RULE, limits.TOKEN_RULES_MAX),
+    "Rules such as read:*, register:default/web, operate:default, read:key:config/* or operate:alias:*.example",
+    required=True,
+)
 CREATE: Final = Body(
     {
         "name": Field(replace(LABEL, read=_name_as_given), "The token's name, which is also its prefix", required=True),
-        "allow": Field(
-            list_of(RULE, limits.TOKEN_RULES_MAX),
-            "Rules such as read, register:default/web, operate:default, read:key:config/* or operate:alias:*.example",
-            required=True,
-        ),
+        "allow": _ALLOW,
         "ttl": Field(nullable(DURATION), "Time until the token expires; null means never"),
         "secret": Field(
             Kind(_secret, {"type": "string", "pattern": f"^{tokens.IMPORTED_SECRET.pattern}$"}),
@@ -69,6 +70,7 @@ CREATE: Final = Body(
         ),
     }
 )
+RULES: Final = Body({"allow": _ALLOW})
 ROTATE: Final = Body(
     {
         "overlap": Field(nullable(DURATION), "How long the old secrets still work; 1h by default, null until retired"),
@@ -116,19 +118,36 @@ async def create(call: Call) -> web.StreamResponse:
         codec.reject("name", "must not be the secret of a token")
     now_ms = _now_ms(call)
     expires_ms = 0 if fields.get("ttl") is None else now_ms + fields["ttl"]
-    text, token = tokens.generate(codec.ascii_lower(fields["name"]), tuple(fields["allow"]), expires_ms)
-    codec.reject_all(codec.field_error(error.field, error.rule, error.value) for error in token_rules.token(token))
-    if token_rules.has_container_rule(token) and join_token.RULES["edge"] not in token.rules:
-        rule = "can have a rule for containers only in a join token: use `discovery tokens join --edge --containers`"
-        codec.reject("allow", rule)
+    text, token = tokens.generate(codec.ascii_lower(fields["name"]), _stored(fields["allow"]), expires_ms)
+    _check(token)
     if "secret" in fields:
         text, token = fields["secret"], replace(token, digest=tokens.imported_digest(fields["secret"]))
         await _check_importable(call, token)
     token = replace(token, voucher_key=tokens.new_key())  # now, so that every backup of the token has the key
     token = replace(token, renewed_ms=expires_ms and now_ms)  # the leader dates its creation by its own clock
     result = await call.write(PutToken(token))
-    body = NewToken(token=text, name=token.name, allow=list(token.rules), expires=_expires(token))
+    body = NewToken(token=text, name=token.name, allow=_shown(token), expires=_expires(token))
     return await call.write_response(result, 201, body)
+
+
+def _stored(allow: list[str]) -> tuple[str, ...]:
+    """Return the stored form of the rules in a request. Raises InvalidInput."""
+    stored = stored_rules.to_store(allow)
+    if len(stored) > limits.TOKEN_RULES_MAX:
+        codec.reject("allow", f"must have at most {limits.TOKEN_RULES_MAX} rules, and read counts twice")
+    return stored
+
+
+def _shown(token: Token) -> list[str]:
+    return list(stored_rules.to_show(token.rules))
+
+
+def _check(token: Token) -> None:
+    """Raise InvalidInput if a client may not ask for a token with this name or these rules."""
+    codec.reject_all(codec.field_error(error.field, error.rule, error.value) for error in token_rules.token(token))
+    if token_rules.has_container_rule(token) and join_token.RULES["edge"] not in token.rules:
+        rule = "can have a rule for containers only in a join token: use `discovery tokens join --edge --containers`"
+        codec.reject("allow", rule)
 
 
 async def _check_importable(call: Call, token: Token) -> None:
@@ -178,6 +197,21 @@ async def extend(call: Call) -> web.StreamResponse:
         return token_lifecycle.set_overlap(token, fields["overlap"], now_ms) if "overlap" in fields else token
 
     token, result = await change(call, _name(call), extended)
+    return await call.write_response(result, 200, _token_view(call, token))
+
+
+async def rules(call: Call) -> web.StreamResponse:
+    """Replace the rules of a token. Its secret stays valid."""
+    stored = _stored(_read(call, RULES)["allow"])
+
+    def with_rules(token: Token, now_ms: int) -> Token:
+        if join_token.is_join_token(token.rules) or host_tokens.is_host_token(token.name, token.rules):
+            raise Conflict(f"{token.name} is the token of a host or of a join, so its rules are fixed: create another")
+        changed = replace(token, rules=stored)
+        _check(changed)
+        return changed
+
+    token, result = await change(call, _name(call), with_rules)
     return await call.write_response(result, 200, _token_view(call, token))
 
 
@@ -276,12 +310,13 @@ def _token_view(call: Call, token: Token, deadline_ms: int | None = None) -> Tok
     ]
     return TokenView(
         name=token.name,
-        allow=list(token.rules),
+        allow=_shown(token),
         created=views.timestamp(token.created_ms),
         creator=token.creator or None,
         expires=_expires(token) or views.timestamp(deadline_ms),
         state=token_lifecycle.state(token, now_ms),
         old_secrets=old_secrets,
+        should_narrow=bool(stored_rules.added_by_upgrade(token.rules)),
     )
 
 
@@ -326,4 +361,5 @@ ROUTES: Final = (
     _action(rotate, ROTATE, RotatedToken),
     _action(retire, RETIRE, TokenView),
     _action(extend, EXTEND, TokenView),
+    _action(rules, RULES, TokenView),
 )

@@ -11,6 +11,7 @@ from discovery.api.request.router import Endpoint, Route
 from discovery.api.request.token_access import TokenAccess
 from discovery.api.schema import codec, requests, views
 from discovery.api.schema.responses.whoami import Whoami
+from discovery.base.access import stored_rules
 from discovery.base.access.acl import EVERYTHING, Access, AccessTarget, Permission
 from discovery.base.reserved_keys import catalog_names
 
@@ -26,7 +27,7 @@ async def whoami(call: Call) -> web.Response:
     keys = [str(query["key"])] if "key" in query else []
     body = Whoami(
         name=access.name or None,
-        allow=list(token.rules) if token else [],
+        allow=list(stored_rules.to_show(token.rules)) if token else [],
         expires=views.timestamp(token.expires_ms or None) if token else None,
         everywhere=_on(access, EVERYTHING),
         somewhere=_granted(access.allows_any),

@@ -43,7 +43,9 @@ def require_authority(call: Call) -> Authority:
     if app.authority is None:
         raise Conflict(f"hosts cannot join: this node does not have the CA key (tls.ca_key). {OWN_CERTIFICATES}")
     if app.authorizer is None:
-        raise Conflict("hosts cannot join while anyone may create a join token: set http.anonymous to none or read")
+        raise Conflict(
+            "hosts cannot join while anyone may create a join token: set http.anonymous to none or read-services"
+        )
     return app.authority
 
 

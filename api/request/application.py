@@ -111,8 +111,8 @@ class Application[CallT](Protocol):
     def direct_caller(self, call: CallT) -> Caller:
         """Identify the client or edge that sent a request to this process."""
 
-    def rejects_anonymous_reads(self) -> bool:
-        """Return whether every read needs a token."""
+    def anonymous_policy(self) -> str:
+        """Return ``http.anonymous``, or the value that an edge has inherited."""
 
     def recheck_token(self, call: CallT) -> None:
         """Check the token again after a wait. Raises Unauthorized if it has expired or was revoked."""

@@ -18,8 +18,9 @@ from discovery.base.access.acl import Permission
 
 Kind = Literal["read", "write", "stream", "plain"]
 Scope = Literal[
-    "path", "query", "each", "exact", "all", "default", "consul key", "consul keys", "instance", "holder", "caller"
-]
+    "path", "query", "each", "exact", "all", "default", "consul key", "consul keys", "instance", "holder", "caller",
+    "edge",
+]  # fmt: skip
 
 QUERY_BY_KIND: Final[Mapping[Kind, frozenset[str]]] = {
     "read": frozenset({"consistency", "index", "wait"}),

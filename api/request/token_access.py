@@ -1,30 +1,30 @@
 """The permissions of a token, including the limits that apply to the token of an edge."""
 
 import shlex
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 from discovery.api.request.context import Call
-from discovery.base.access import acl, host_tokens, token_lifecycle
+from discovery.base.access import acl, host_tokens, stored_rules, token_lifecycle
 from discovery.base.access.acl import EVERYTHING, Access, AccessTarget, Permission
+from discovery.base.access.stored_rules import AGENT_RULE
 from discovery.base.errors import Forbidden
 from discovery.base.model import Instance, Token
 from discovery.base.reserved_keys import edge_keys
 from discovery.base.reserved_keys.agents import PERMISSION_TARGET
 from discovery.base.traffic.reach import CONTAINER_ID
 
-AGENT_RULE: Final = f"register:{PERMISSION_TARGET.namespace}/{PERMISSION_TARGET.service}"
-
 
 class TokenAccess(Access):
     """The permissions of a token: its own rules plus those of anonymous requests. ``token`` is the secret in use."""
 
-    __slots__ = ("token",)
+    __slots__ = ("anonymous", "token")
 
-    def __init__(self, token: Token, anonymous: Access, without: str = "") -> None:
-        rules = filter(None, (acl.parse_rule(text) for text in token.rules if text != without))
+    def __init__(self, token: Token, anonymous: Access, texts: Iterable[str]) -> None:
+        rules = filter(None, map(acl.parse_rule, texts))
         super().__init__((*anonymous.rules, *rules), token_lifecycle.name_of(token.name))
         self.token: Final = token
+        self.anonymous: Final = anonymous
 
 
 class EdgeAccess(TokenAccess):
@@ -39,12 +39,14 @@ class EdgeAccess(TokenAccess):
 
     def __init__(self, token: Token, anonymous: Access, hides_keys: Callable[[], bool]) -> None:
         self.is_bound: Final = host_tokens.is_of_edge(token.name) and host_tokens.is_host_token(token.name, token.rules)
-        super().__init__(token, anonymous, AGENT_RULE if self.is_bound else "")
+        own = [text for text in stored_rules.to_show(token.rules) if not (self.is_bound and text == AGENT_RULE)]
+        keys_of_copy = [stored_rules.ALL_KEYS] if stored_rules.READ in own else []  # :meth:`allows` narrows them
+        super().__init__(token, anonymous, [*own, *keys_of_copy])
         self.reads_keys: tuple[AccessTarget, ...] = ()
         self._hides_keys: Final = hides_keys
         texts = host_tokens.container_rules(token.rules) if self.is_bound else ()
         self._container_rules: Final = tuple(filter(None, map(acl.parse_rule, texts)))
-        self._for_keys: Final = Access((*anonymous.rules, *(rule for rule in self.rules if rule.key is not None)))
+        self._for_keys: Final = TokenAccess(token, anonymous, own)
 
     def allows(self, permission: Permission, target: AccessTarget = EVERYTHING) -> bool:
         """Return whether the edge has the permission on all of ``target``."""
@@ -81,7 +83,9 @@ class EdgeAccess(TokenAccess):
 def access_of(token: Token, anonymous: Access, hides_keys: Callable[[], bool]) -> TokenAccess:
     """Return the permissions of a secret. ``hides_keys`` returns whether keys are kept off edges."""
     is_of_edge = AGENT_RULE in token.rules and {"register", "operate"}.isdisjoint(token.rules)
-    return EdgeAccess(token, anonymous, hides_keys) if is_of_edge else TokenAccess(token, anonymous)
+    if is_of_edge:
+        return EdgeAccess(token, anonymous, hides_keys)
+    return TokenAccess(token, anonymous, stored_rules.to_show(token.rules))
 
 
 def speaks_for(access: Access, agent: str | None) -> bool:
@@ -93,6 +97,16 @@ def speaks_for(access: Access, agent: str | None) -> bool:
     ):
         return True
     return access.allows("register", PERMISSION_TARGET)
+
+
+def require_follower(access: Access) -> None:
+    """Check that a client may read the feed, which has more than any other route shows. Raises Forbidden."""
+    may_have_keys = isinstance(access, EdgeAccess) or access.allows("read", acl.ALL_KEYS)
+    if not (access.allows("read") and speaks_for(access, None) and may_have_keys):
+        raise Forbidden(
+            "only an edge may read the feed: run `discovery join` on its host, or pass it a token from "
+            f"`discovery tokens create edges --allow read --allow {AGENT_RULE}`. Other programs can use /api/v1/watch"
+        )
 
 
 def require_agent(call: Call, agent: str) -> None:

@@ -128,6 +128,8 @@ RENEWAL_KEYS: Final = 17
 """The record of an agent has the digest of a key, with which its container process renews leases without it."""
 OWN_SECRETS: Final = 17
 """An edge asks for the secrets of its checks, so it gets the feed without any."""
+WRITTEN_RULES: Final = 17
+"""The audit trail has the rules of a token as they were written, not as they are stored."""
 FLOOR: Final = 16
 """The level of the previous release. A peer below it is refused, and a leader raises the cluster to it at once."""
 LEVEL: Final = 17

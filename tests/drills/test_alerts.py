@@ -36,7 +36,7 @@ def site(tmp_path: Path) -> Iterator[SecuredCluster]:
 @pytest.fixture
 def prometheus(site: SecuredCluster, tmp_path: Path) -> Iterator[Prometheus]:
     targets = [f"{node.host}:{node.http_port}" for node in site.nodes]
-    token = run_cli("tokens", "create", "prometheus", "--allow", "read").stdout
+    token = run_cli("tokens", "create", "prometheus", "--allow", "read:*").stdout
     with scraping(tmp_path, targets, token, (site.node.home / "ca.pem").read_text()) as server:
         yield server
 

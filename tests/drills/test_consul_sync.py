@@ -307,7 +307,7 @@ def test_handover_refuses_what_it_cannot_see_or_keep(tmp_path: Path) -> None:
         running_cluster(tmp_path / "c", 1, options=options) as nodes,
     ):
         node = nodes["n1"]
-        writer = node.create_token("writer", "read", "register:default")
+        writer = node.create_token("writer", "register:default", "read:key:consul/kv/*")
 
         def handover(*options: str, consul_token: str = MANAGEMENT_TOKEN, token: str = writer) -> tuple[int, str]:
             command = "consul-handover", "--source", agent.url, "--server", node.url, "--one-way", *options

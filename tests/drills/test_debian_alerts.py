@@ -34,7 +34,7 @@ def hosts(tmp_path: Path) -> Iterator[list[Host]]:
 @pytest.fixture
 def prometheus(hosts: list[Host], tmp_path: Path) -> Iterator[Prometheus]:
     node = hosts[0]
-    token = node.output("discovery tokens create prometheus --allow read")
+    token = node.output("discovery tokens create prometheus --allow 'read:*'")
     ca = node.output("cat /etc/discovery/ca.pem")
     with node.network.inside(), scraping(tmp_path, [f"{node.address}:8500"], token, ca) as server:
         yield server

@@ -168,7 +168,7 @@ def test_service_monitor_has_what_a_scrape_needs(k1: Host) -> None:
     credentials = node["authorization"]["credentials"]
     eventually(lambda: "data" in read(k1, "secret", credentials["name"]), TIMEOUT_S, "the token")
     token = secret(k1, **credentials)
-    assert api(k1, "whoami", token)["allow"] == ["read"]
+    assert api(k1, "whoami", token)["allow"] == ["read:*"]
 
     selector = ",".join(map("=".join, monitor["selector"]["matchLabels"].items()))
     slices = read(k1, "endpointslices", f"-l {selector}")["items"]

@@ -29,7 +29,7 @@ USUAL = "--http 127.0.0.1:8500 --dns 127.0.0.1:8600"
 
 
 def create_token(node: Machine) -> str:
-    return json.loads(node.output("discovery tokens create t --allow read --allow register:default --json"))["token"]
+    return json.loads(node.output("discovery tokens create t --allow register:default --json"))["token"]
 
 
 def resolves(server: Machine, name: str) -> bool:

@@ -15,18 +15,15 @@ SECRET = "kv/secrets/db"
 
 
 def check_agent_permission(node: Node, edge: Edge, token_file: Path) -> None:
-    """Check that an edge with a read-only token is no agent, and that it lends no permission once it is one."""
+    """Check that an edge lends no permission of its own token to its clients."""
     app = bearer(node.create_token("app", "register:default", "register:key:app/*"))
 
     def put_service(headers: dict[str, str]) -> HttpResponse:
         return edge.request("PUT", "/v1/agent/service/register", {"Name": "web"}, headers=headers)
 
     eventually(lambda: edge.request("PUT", "kv/app/a", b"1", headers=app).status == 200, what="a forwarded write")
-    refusal = put_service(app)
-    assert (refusal.status, b"system/agents" in refusal.body) == (403, True)
-
     token_file.write_text(node.create_token("agent", "read", "register"))
-    eventually(lambda: put_service(app).status == 200, 60, "the edge to become an agent")
+    eventually(lambda: put_service(app).status == 200, 60, "a registration at the agent")
     assert [entry["Node"] for entry in edge.request("GET", "/v1/catalog/service/web").json()] == [edge.id]
     assert put_service({}).status == 403
     assert edge.request("PUT", "kv/other", b"1", headers=app).status == 403
@@ -34,11 +31,11 @@ def check_agent_permission(node: Node, edge: Edge, token_file: Path) -> None:
     assert edge.request("GET", "tokens", headers=edge.operator).status == 403
 
 
-def test_edge_is_closed_like_its_cluster_and_is_an_agent_only_with_the_permission(tmp_path: Path) -> None:
+def test_edge_is_closed_like_its_cluster_and_lends_no_permission(tmp_path: Path) -> None:
     with running_node(tmp_path / "nodes", options=["--http-anonymous", "none"]) as node:
         assert node.request("PUT", SECRET, b"password", headers=node.operator).status == 200
         assert node.request("PUT", "settings", {"edge_keys": True}, headers=node.operator).status == 200
-        token = node.create_token("edges", "read")
+        token = node.create_token("edges", "read", "register:system/agents")
         file = tmp_path / "edge.token"
         file.write_text(token)
         with running_edge(tmp_path / "edges", [node.url], options=["--token-file", str(file)]) as edge:

@@ -118,9 +118,13 @@ class InstanceView(msgspec.Struct, gc=False):
 
 
 class Instances(msgspec.Struct, gc=False, kw_only=True):
-    """A page of instances. The list of one service has its ``settings`` if it has a selection policy."""
+    """A page of instances. The list of one service has its ``settings`` if it has a selection policy.
+
+    ``address_owner`` is the service whose service address is ``?address=``, even if it has no instance.
+    """
 
     settings: SettingsView | UnsetType = UNSET
     instances: list[InstanceView]
     revision: int
     next: str | UnsetType = UNSET
+    address_owner: str | UnsetType = UNSET

@@ -16,7 +16,7 @@ class OldSecretView(msgspec.Struct, gc=False):
 
 
 class TokenView(msgspec.Struct, gc=False, kw_only=True):
-    """A token without its secret."""
+    """A token without its secret. With ``should_narrow``, it reads all keys only because ``read`` used to."""
 
     name: str
     allow: list[str]
@@ -25,6 +25,7 @@ class TokenView(msgspec.Struct, gc=False, kw_only=True):
     expires: str | None
     state: Annotated[str, known("valid", "expiring", "expired")]
     old_secrets: list[OldSecretView]
+    should_narrow: bool = False
 
 
 class _WithSecret(TokenView):

@@ -3,7 +3,7 @@
 There are three permissions, and each includes the ones before it: ``read``, ``register`` (instances, leases, keys) and
 ``operate`` (service settings, members, backups, tokens). A rule is a permission with an optional scope:
 
-- ``read``: everything;
+- ``read``: everything but keys. ``register`` and ``operate`` also cover those;
 - ``register:default``, ``register:default/web``, ``register:*/web-*``: services, by namespace and name;
 - ``register:shop@east``, ``register:*@east``, ``read:shop@*/web``: services in mirror namespaces. A rule that names
   no site lets the client read, but not write, the mirrors of its services at all sites;
@@ -18,7 +18,7 @@ alias it is the first label, and matches one or more labels.
 """
 
 import hashlib
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Final, Literal
 
 import msgspec
@@ -30,6 +30,10 @@ from discovery.base.naming import sites
 Permission = Literal["open", "read", "register", "operate"]
 
 LEVEL: Final[dict[str, int]] = {"open": 0, "read": 1, "register": 2, "operate": 3}
+READ_SERVICES: Final = "read-services"
+"""The value of ``http.anonymous`` that grants the rule ``read``. Its value ``read`` also grants all keys."""
+HIDES_KEYS: Final = ("none", READ_SERVICES)
+"""The values of ``http.anonymous`` with which a key needs a token."""
 INHERIT: Final = "inherit"
 """The value of ``http.anonymous`` with which an edge requires a token if its cluster does."""
 RULE_SYNTAX: Final = (
@@ -38,12 +42,13 @@ RULE_SYNTAX: Final = (
     "operate:alias:*.SUFFIX in lower case; for one Consul service with any name, use 'register:default/NAME as consul'"
 )
 CONTAINERS_PREFIX: Final = "register:containers:"
+_READ: Final = LEVEL["read"]
 _ALIAS_PREFIX: Final = "alias:"
 _KEY_PREFIX: Final = "key:"
 
 
 class AccessTarget(msgspec.Struct, frozen=True, gc=False):
-    """The resources that a request accesses. The default is everything.
+    """The resources that a request accesses. The default is the cluster as a whole, which says nothing about keys.
 
     Args:
         service: ``None`` means every service in the namespace.
@@ -72,6 +77,7 @@ class AccessTarget(msgspec.Struct, frozen=True, gc=False):
 
 
 EVERYTHING: Final = AccessTarget()
+ALL_KEYS: Final = AccessTarget(key="", prefix=True)
 
 
 class Rule(msgspec.Struct, frozen=True, gc=False):
@@ -93,7 +99,7 @@ class Rule(msgspec.Struct, frozen=True, gc=False):
             return self.service == "*" if target.service is None else _matches(self.service, target.service)
         if self.key is not None:
             return target.key is not None and _matches(self.key, target.key, target.prefix)
-        return self.alias is None
+        return self.alias is None and (target.key is None or self.level > _READ)
 
     def names(self, namespace: str, service: str) -> bool:
         """Return whether the rule allows registering this service and no other."""
@@ -180,14 +186,13 @@ class Access:
         self._global_level: Final = max(global_levels, default=0)
         self._max_level: Final = max((rule.level for rule in self.rules), default=0)
         scopes = sorted({(rule.namespace or "", rule.site, rule.service, rule.key or "") for rule in self.rules})
-        self.read_scope: Final = (
-            "" if self._global_level else hashlib.blake2b(repr(scopes).encode(), digest_size=8).hexdigest()
-        )
+        reads_all = self._global_level and any(rule.covers(ALL_KEYS, _READ) for rule in self.rules)
+        self.read_scope: Final = "" if reads_all else hashlib.blake2b(repr(scopes).encode(), digest_size=8).hexdigest()
 
     def allows(self, permission: Permission, target: AccessTarget = EVERYTHING) -> bool:
         """Return whether the client has the permission on all of ``target``."""
         level = LEVEL[permission]
-        if self._global_level >= level:
+        if self._global_level >= level and (target.key is None or self._global_level > _READ):
             return True
         for rule in self.rules:  # noqa: SIM110 -- hot path: a generator takes twice as long
             if rule.level >= level and rule.covers(target, level):
@@ -196,7 +201,10 @@ class Access:
 
     def remedy(self, permission: Permission, target: AccessTarget) -> str:
         """Return how the holder of a token gets a permission that it lacks."""
-        return f"it needs the rule {target.rule(permission)}"
+        remedy = f"it needs the rule {target.rule(permission)}"
+        if permission == "read" and target.key is not None and self._global_level:
+            return f"{remedy}, because the rule read covers no keys"
+        return remedy
 
     def allows_alias(self, alias: str) -> bool:
         """Return whether the client may add an alias to a service that it operates."""
@@ -227,10 +235,19 @@ class Access:
 FULL: Final = Access([Rule(LEVEL["operate"])])
 """Unrestricted access, used where no authentication is required."""
 
+ANONYMOUS: Final[Mapping[str, Access]] = {
+    "none": Access([]),
+    READ_SERVICES: Access([Rule(_READ)]),
+    "read": Access([Rule(_READ), Rule(_READ, key="*")]),
+    "register": Access([Rule(LEVEL["register"])]),
+    "operate": Access([Rule(LEVEL["operate"])]),
+}
+"""What each value of ``http.anonymous`` grants, from the strictest to the widest."""
 
-def global_access(permission: str) -> Access:
-    """Return access with one permission on everything. ``none`` grants no permission."""
-    return Access([Rule(LEVEL[permission])] if permission in LEVEL else [])
+
+def anonymous_rank(value: str) -> int:
+    """Return a number that is lower for a stricter value of ``http.anonymous``, and 0 for an unknown one."""
+    return list(ANONYMOUS).index(value) if value in ANONYMOUS else 0
 
 
 def permission_error(access: Access, permission: Permission, resource: AccessTarget | str) -> RegistryError:

@@ -151,7 +151,8 @@ OPTIONS: Final[tuple[Option, ...]] = (
     Option("http.client_ca", "text", HTTP, "FILE",
            "CA bundle used to verify client certificates. Setting it makes them mandatory"),
     Option("http.anonymous", "text", HTTP, "LEVEL",
-           "Permission of requests without a token: none, read, register or operate. "
+           "Permission of requests without a token: none, read-services (everything but keys), read (also all keys), "
+           "register or operate. "
            "An edge also accepts inherit, which requires a token if its cluster does",
            default_note="operate for a node. For an edge: inherit, but none if DISCOVERY_CERT_FILE is set "
            "and --http-client-ca is not"),

@@ -18,7 +18,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 from discovery.base import feature_levels, limits, model
-from discovery.base.access.acl import INHERIT
+from discovery.base.access.acl import ANONYMOUS, INHERIT, READ_SERVICES
 from discovery.base.config import cluster_secret, static_names, upstreams
 from discovery.base.config.addresses import (
     HOST_NAME,
@@ -47,7 +47,6 @@ from discovery.base.validation.address_rules import canonical_host, host_rule
 
 CERT_LIFETIME_S_MIN: Final = 5
 CERT_LIFETIME_S_MAX: Final = 3650 * 86400
-ANONYMOUS: Final = ("none", "read", "register", "operate")
 DATACENTER: Final = re.compile(r"[a-z0-9_-]{1,63}")
 RESERVED_DATACENTERS: Final = ("service", "node", "query", "addr")  # they would be ambiguous in DNS names
 META_KEY: Final = re.compile(rf"[A-Za-z0-9_-]{{1,{limits.META_KEY_CHARS_MAX}}}")
@@ -261,13 +260,13 @@ def check_exposure(config: Config, raw: RawConfig) -> None:
             "(--raft-secret-file)",
             config.raft.listen,
         )
-    permitted = config.http.insecure or config.http.anonymous in ("none", "read")
+    permitted = config.http.insecure or config.http.anonymous in ("none", READ_SERVICES, "read")
     for key, addresses in (("http.listen", config.http.listen), ("xds.listen", config.xds.listen)):
         for address in addresses:
             if not is_loopback(address) and not permitted:
                 rule = (
-                    "a non-loopback address needs --http-anonymous none (or read), so that clients must use a token, "
-                    "or --http-insecure"
+                    "a non-loopback address needs --http-anonymous none (or read-services), so that clients must use a "
+                    "token, or --http-insecure"
                 )
                 raw.reject(key, rule, address)
 
@@ -602,7 +601,7 @@ def _check_containers(config: Config, raw: RawConfig) -> None:
 
 
 def _check_anonymous(config: Config, raw: RawConfig) -> None:
-    choices = (*ANONYMOUS, INHERIT) if config.edge.follow else ANONYMOUS
+    choices = (*ANONYMOUS, INHERIT) if config.edge.follow else tuple(ANONYMOUS)
     if config.http.anonymous not in choices:
         raw.reject("http.anonymous", f"must be {', '.join(choices[:-1])} or {choices[-1]}", config.http.anonymous)
 

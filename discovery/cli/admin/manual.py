@@ -45,7 +45,7 @@ secret_file = "/etc/discovery/cluster-secret"
 
 [http]
 listen = ["10.0.0.1:8500"]
-anonymous = "read"
+anonymous = "read-services"
 
 [dns]
 listen = ["10.0.0.1:53"]

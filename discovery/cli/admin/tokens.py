@@ -41,8 +41,9 @@ _DEFAULT_DATA_DIRS: Final = ("discovery-data", "/var/lib/discovery")
 NOT_APPLIED: Final = frozenset({HTTPStatus.SERVICE_UNAVAILABLE})  # the write had no effect
 NO_TOKEN_FILE_HINT: Final = (
     "run this on a node's host and pass its --data-dir. A node writes the file only if it requires tokens "  # noqa: S105
-    "(--http-anonymous none, read or register). On any other node, run `discovery tokens create NAME --allow operate`"
+    "(--http-anonymous is not operate). On any other node, run `discovery tokens create NAME --allow operate`"
 )
+_NO_RULE: Final = "at least one --allow is required, such as --allow read:default or --allow register:default/web"
 WRONG_NODE_HINT: Final = f"{FILE} is valid only on the node that wrote it; pass that node's URL with --server"
 
 allow_option = click.option(
@@ -50,7 +51,7 @@ allow_option = click.option(
     multiple=True,
     metavar="RULE",
     help="Permission to grant (repeatable): read, register or operate. Limit it to services with "
-    "register:NAMESPACE/SERVICE or to keys with read:key:KEY; a trailing * is a wildcard. "
+    "register:NAMESPACE/SERVICE. read covers no keys, so add read:key:KEY for those; a trailing * is a wildcard. "
     "'register:default/NAME as consul' maps the name as the Consul API does. "
     "operate:alias:NAME or operate:alias:*.SUFFIX allows adding these aliases",
 )
@@ -67,7 +68,8 @@ Examples:
   discovery tokens bootstrap > operator.token   # on a node's host
   export DISCOVERY_TOKEN_FILE=$PWD/operator.token
   discovery tokens create web --allow register:default/web > web.token
-  discovery tokens create prometheus --allow read --ttl 365d > prometheus.token
+  discovery tokens create prometheus --allow 'read:*' --ttl 365d > prometheus.token
+  discovery tokens change web --allow register:default/web --allow 'read:key:config/web/*'
   discovery tokens rotate web > web.token.new   # the old secret works for another hour
   discovery tokens extend prometheus --ttl 365d
   discovery tokens join --edge --ttl 1h         # prints the command that adds a host
@@ -177,7 +179,7 @@ def create(
     The token cannot be displayed again.
     """
     if not allow:
-        raise click.UsageError("at least one --allow is required, such as --allow read or --allow register:default/web")
+        raise click.UsageError(_NO_RULE)
     if login and secret_file is not None:
         raise click.UsageError("pass either --login or --secret-file, not both")
     body: dict[str, object] = {"name": name, "allow": list(allow), "ttl": ttl}
@@ -396,6 +398,23 @@ def extend(name: str, ttl: float | str | None, overlap: float | None, as_json: b
         raise click.UsageError("--ttl or --overlap is required, such as --ttl 30d")
     response = decoding.write(client, "POST", _action_path(client, name, "extend"), body)
     output.show(decoding.document(response), _describe(decoding.decode(response, TokenView)), as_json)
+
+
+@tokens.command()
+@click.argument("name")
+@allow_option
+@options.client
+def change(name: str, allow: Sequence[str], as_json: bool, client: Client) -> None:
+    """Replace the rules of a token.
+
+    Its secret stays valid, so its programs need no new file. Their open watches and blocking queries end once with 401.
+    """
+    if not allow:
+        raise click.UsageError(_NO_RULE)
+    response = decoding.write(client, "POST", _action_path(client, name, "rules"), {"allow": list(allow)})
+    token = decoding.decode(response, TokenView)
+    _hint_at_consul_names(allow)
+    output.show(decoding.document(response), f"token {token.name} now allows {', '.join(token.allow)}", as_json)
 
 
 def _action_path(client: Client, name: str, action: str) -> str:

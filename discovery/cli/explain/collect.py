@@ -3,7 +3,6 @@
 The number of requests does not grow with the catalog.
 """
 
-import base64
 import contextlib
 import os
 import socket
@@ -33,7 +32,7 @@ from discovery.base.config.addresses import parse_ip
 from discovery.base.model import OWN_SERVICE, STATUSES, is_instance_id, is_name
 from discovery.base.naming import environments, sites
 from discovery.base.naming.zones import CONSUL_ZONE
-from discovery.base.reserved_keys import catalog_names, service_addresses
+from discovery.base.reserved_keys import catalog_names
 from discovery.base.reserved_keys.overlay_blocks import OverlayHosts
 from discovery.base.retry import server_list
 from discovery.base.syntax import inputs, resolv_conf
@@ -51,7 +50,6 @@ from discovery.cli.explain.target import Target
 from discovery.client import http
 from discovery.client.protocol import Unreachable
 from discovery.client.service_state import parse_default_min_healthy
-lazy from discovery.api.schema.responses.keys import Keys
 lazy from discovery.api.schema.responses.outages import Outages
 lazy from discovery.api.schema.responses.syncs import Syncs
 
@@ -330,21 +328,11 @@ class Collector:
     def _service_with_address(self, address: str) -> None:
         """Explain the service that has a service address, if there is one. It may have no instance to find it by."""
         facts = self._facts
-        path = http.path("kv", service_addresses.PREFIX)
-        after = None
-        while not facts.target.service:
-            page = self._get(path, Keys, prefix="true", limit=limits.LIST_LIMIT_MAX, after=after)
-            if page is None:
-                return
-            for item in page.items:
-                record = service_addresses.read(base64.b64decode(item.value_base64))
-                owner = service_addresses.service_of(item.key)
-                if owner and record and record.address == address:
-                    facts.target = target.of_service(*owner, facts.zone)
-                    facts.typed_service_address = address
-            if not page.next:
-                return
-            after = page.next
+        page = self._get(http.path("instances"), Instances, address=address, limit=1)
+        if page is not None and page.address_owner:
+            namespace, _, service = page.address_owner.partition("/")
+            facts.target = target.of_service(namespace, service, facts.zone)
+            facts.typed_service_address = address
 
     def _get[Body](self, path: str, type: type[Body], what: str = "", /, **query: object) -> Body | None:
         """Return the body of a successful response if it fits, or ``None``. A failure to read ``what`` is recorded."""

@@ -33,8 +33,10 @@ STATE_TYPE: Final = "application/gzip"
 LEVEL_HEADER: Final = "X-Registry-Level"
 CLOCK_HEADER: Final = "X-Registry-Clock-Ms"
 """The node's monotonic clock at the start of a feed. With it, an edge can tell how long a frame was under way."""
+ANONYMOUS_HEADER: Final = "X-Registry-Anonymous"
+"""The ``http.anonymous`` of the server of a feed. A refusal lacks the header."""
 TOKEN_REQUIRED_HEADER: Final = "X-Registry-Token-Required"  # noqa: S105
-"""``true`` or ``false``: whether the server of a feed rejects anonymous reads. A refusal lacks the header."""
+"""``true`` or ``false``: the same for the previous release, whose edges either check every read or none."""
 _UNCOMPRESSED_BYTES_MAX: Final = 4_096  # a smaller frame costs hardly more than its system call
 _COMPRESSED_BYTES_MAX: Final = 1024 * 1024  # before compression; a larger frame would hold up the event loop
 _GZIP: Final = 16 + zlib.MAX_WBITS

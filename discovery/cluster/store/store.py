@@ -246,7 +246,7 @@ class Store:
             return Outcome(result)
 
         if self._tables.tokens is not tokens_before:
-            for entry in audit.tokens(tokens_before, self._tables.tokens, ctx.wall_ms):
+            for entry in audit.tokens(tokens_before, self._tables.tokens, ctx.wall_ms, ctx.level):
                 ctx.audit(*entry)
         self._tables = ctx.tables  # a restore replaces them
         self.last_command = command

@@ -24,6 +24,7 @@ import msgspec
 from discovery.api.agents.check_secrets import CheckDefinitions
 from discovery.api.edge.upstream import ResettingConnector
 from discovery.base import feature_levels, limits
+from discovery.base.access import acl
 from discovery.base.conditions import Condition
 from discovery.base.credentials import client_tls
 from discovery.base.errors import ConfigError, CorruptData, NotApplied, Unavailable
@@ -64,6 +65,12 @@ _REFUSED_TOKEN: Final = Condition(
     "has a token that the nodes refuse: it was revoked or has expired, or another host has joined with its name",
     "run `discovery tokens join --edge` on a node, and the printed command on this edge's host; "
     "if another host has its name, add `--id NEW_NAME`",
+)
+_NO_EDGE_TOKEN: Final = Condition(
+    "token",
+    "cannot follow the nodes, because it has no token of an edge",
+    "run `discovery tokens create edges --allow read --allow register:system/agents` on a node, "
+    "and pass that token to this edge with --token-file",
 )
 _OLD_CLUSTER: Final = Condition(
     "old_cluster", f"refuses a cluster that is older than {feature_levels.FLOOR_RELEASE}", feature_levels.REMEDY
@@ -247,8 +254,10 @@ class FeedClient:
 
     async def _check_feed_response(self, response: aiohttp.ClientResponse) -> None:
         """Like :func:`_check_response`, but tell a refused token from another cluster, which knows no token of ours."""
-        if response.status == 401 and (history := response.headers.get("X-Registry-History")):
+        if response.status in (401, 403) and (history := response.headers.get("X-Registry-History")):
             self._check_history(history, int(response.headers.get("X-Registry-Revision", "0")))
+        if response.status == 403 and "X-Registry-History" in response.headers:  # and so is not from a proxy
+            raise FollowError(f"status 403: {await _error_text(response)}", _NO_EDGE_TOKEN)
         await _check_response(response)
 
     def _current_token(self) -> str:
@@ -293,21 +302,24 @@ class FeedClient:
             ),
         )
 
-    async def _requires_token(self, feed_response: aiohttp.ClientResponse) -> bool:
-        """Return whether the node rejects anonymous reads. Raises FollowError if its response is inconclusive.
+    async def _anonymous_policy(self, feed_response: aiohttp.ClientResponse) -> str:
+        """Return the node's ``http.anonymous``. Raises FollowError if its response is inconclusive.
 
         Once per connection is enough, because a node ends its feeds when it starts to require tokens. If it has refused
         the edge's token, the response does not say, so the edge sends a request without one.
         """
-        if (stated := feed_response.headers.get(edge_frames.TOKEN_REQUIRED_HEADER)) is not None:
-            return stated != "false"
-        if not self._token_file:
-            return feed_response.status == 401
+        headers = feed_response.headers
+        if (stated := headers.get(edge_frames.ANONYMOUS_HEADER)) in acl.ANONYMOUS:
+            return stated
+        if (is_required := headers.get(edge_frames.TOKEN_REQUIRED_HEADER)) is not None:
+            return "operate" if is_required == "false" else "none"
+        if not self._token_file and feed_response.status == 401:
+            return "none"
         async with self._request({}, READ_TIMEOUT_S, CLUSTER_PATH, anonymous=True) as response:
             if response.status in (401, 403):
-                return True
+                return "none"
             await _check_response(response)
-            return False
+            return acl.READ_SERVICES  # the response proves no more
 
     # Changes
 
@@ -347,8 +359,9 @@ class FeedClient:
 
     async def _read_frames(self, response: aiohttp.ClientResponse, must_reconnect: Callable[[], bool]) -> None:
         headers_at = asyncio.get_running_loop().time()
-        if response.status in (200, 401) and response.headers.get("X-Registry-History") == self._replica.store.history:
-            self._replica.token_required = await self._requires_token(response)
+        is_own_cluster = response.headers.get("X-Registry-History") == self._replica.store.history
+        if is_own_cluster and response.status in (200, 401, 403):
+            self._replica.anonymous = await self._anonymous_policy(response)
         await self._check_feed_response(response)
         _check_level(response)
         splitter, transit = frames.Splitter(), Transit()
@@ -435,13 +448,13 @@ class FeedClient:
                 self._replica.note_receiving()
         # On a slow link, these requests would time out behind the snapshot. Now they can reuse its connection.
         await self._confirm_history(response.headers["X-Registry-History"])
-        token_required = await self._requires_token(response)
+        anonymous = await self._anonymous_policy(response)
         store = await asyncio.to_thread(edge_frames.unpack, chunks, self._replica.store)
         store = await self._replica.secrets.complete_state(store, self._replica.store)
         self.needs_snapshot = False
         self.snapshots += 1
         logger.info("loaded a snapshot at revision %d, %d bytes", store.revision, sum(map(len, chunks)))
-        self._replica.token_required = token_required
+        self._replica.anonymous = anonymous
         self._replica.install(store)
 
     def _check_snapshot(self, response: aiohttp.ClientResponse) -> None:

@@ -51,7 +51,7 @@ class Replica:
         fetch_latest_revision: gets a revision that includes all acknowledged writes from the followed node. Raises
             Unavailable.
         secrets: every state and change must pass it before it is installed or applied.
-        token_required: whether the cluster rejects anonymous reads, as last observed.
+        anonymous: the cluster's ``http.anonymous``, as last observed.
         previous_histories: ids of the histories that this edge has left, oldest first.
         removal: why this edge serves nothing, if it was removed from the cluster; otherwise empty.
     """
@@ -67,7 +67,7 @@ class Replica:
         self.lead = Leadership(node_id, clock)
         self.fetch_latest_revision: Callable[[], Awaitable[int]] = _no_node
         self.secrets: Final = OwnSecrets(node_id)
-        self.token_required = False
+        self.anonymous = "operate"
         self.previous_histories: deque[str] = deque(maxlen=limits.EDGE_HISTORIES_MAX)
         self.removal = ""
         self._clock = clock

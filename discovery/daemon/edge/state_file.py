@@ -15,6 +15,7 @@ from typing import Final
 import msgspec
 
 from discovery.base import feature_levels, limits
+from discovery.base.access import acl
 from discovery.base.conditions import Condition, unsaved
 from discovery.base.config.schema import Config
 from discovery.base.errors import ConfigError, CorruptData
@@ -45,11 +46,20 @@ class Metadata(msgspec.Struct, frozen=True):
 
     Args:
         level: the feature level of the version that saved the state. A version drops the fields of later levels.
+        anonymous: empty in a file of the previous release, which knows only ``token_required``.
     """
 
     token_required: bool
     previous_histories: tuple[str, ...] = ()
     level: int = 0
+    anonymous: str = ""
+
+    @property
+    def policy(self) -> str:
+        """The value for :attr:`Replica.anonymous`."""
+        if self.anonymous in acl.ANONYMOUS:
+            return self.anonymous
+        return "none" if self.token_required else "operate"
 
 
 class StateFile:
@@ -94,7 +104,7 @@ class StateFile:
     async def load(self, replica: Replica) -> None:
         """Install the saved state in ``replica``, if it is readable. The next save removes the secrets of others."""
         metadata = self._load_metadata()
-        replica.token_required = metadata.token_required
+        replica.anonymous = metadata.policy
         replica.previous_histories.extend(metadata.previous_histories)
         path = self._legacy_path if self._legacy_path.exists() else self._path
         try:
@@ -135,7 +145,8 @@ class StateFile:
             return
         self._outdated_store = None
         current_at = time.time() - replica.staleness_ms() / 1000
-        metadata = Metadata(replica.token_required, tuple(replica.previous_histories), self._saved_level)
+        token_required = replica.anonymous in acl.HIDES_KEYS
+        metadata = Metadata(token_required, tuple(replica.previous_histories), self._saved_level, replica.anonymous)
         snapshot = store.snapshot() if version != self._saved else None
         try:
             # first, so that after a crash private data is never served without a token

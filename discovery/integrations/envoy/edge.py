@@ -1,7 +1,5 @@
 """The xDS server of an edge. It is imported only if ``xds.listen`` is set, because HTTP/2 and protobuf cost memory."""
 
-from typing import Final
-
 from discovery.api import auth
 from discovery.base.access import acl
 from discovery.base.access.acl import Access
@@ -25,15 +23,11 @@ class EdgeServer(Server):
 
 
 class _InheritingAuthorizer(auth.EdgeAuthorizer):
-    """An authorizer that admits every stream while the cluster allows anonymous reads."""
-
-    def __init__(self, replica: Replica, local_token: Token | None) -> None:
-        super().__init__(replica, local_token)
-        self._replica: Final = replica
+    """An authorizer that admits every stream while the cluster lets everybody read."""
 
     async def authenticate(self, text: str) -> Access:
         """Return the permissions of a token. Raises Unauthorized, Unavailable."""
-        return await super().authenticate(text) if self._replica.token_required else acl.FULL
+        return await super().authenticate(text) if self.checks_reads else acl.FULL
 
 
 def create(replica: Replica, config: Config, local_token: Token | None, position: Position) -> Server:

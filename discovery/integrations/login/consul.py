@@ -12,7 +12,7 @@ from discovery.api.request.facts import Fact
 from discovery.api.request.router import Route
 from discovery.api.schema import views
 from discovery.base import limits
-from discovery.base.access import token_lifecycle
+from discovery.base.access import stored_rules, token_lifecycle
 from discovery.base.command import DropToken
 from discovery.base.errors import Forbidden, Unauthorized
 from discovery.base.model import Token
@@ -29,7 +29,7 @@ def _respond(request: ConsulRequest, text: str, token: Token) -> web.Response:
     body = {
         "AccessorID": token_lifecycle.name_of(token.name),
         "SecretID": text,
-        "Description": ", ".join(token.rules),
+        "Description": ", ".join(stored_rules.to_show(token.rules)),
         "Local": True,
         "AuthMethod": token_lifecycle.login_issuer(token.name),
         "CreateTime": views.timestamp(created_ms),

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from discovery.base import limits
-from discovery.base.access import mesh
+from discovery.base.access import mesh, stored_rules
 from discovery.base.conditions import Condition
 from discovery.base.reserved_keys.issuer_record import Issuer
 from discovery.base.reserved_keys.issuer_rules import EVERYONE, protects_nothing, with_condition
@@ -29,8 +29,8 @@ class EmptyRules:
 
     def conditions(self) -> Iterator[Condition]:
         """Yield at most one condition of each kind, so that they do not displace the host's own."""
-        if condition := login_condition(issuers.find_all(self._registry.store)):
-            yield condition
+        stored = issuers.find_all(self._registry.store)
+        yield from filter(None, (login_condition(stored), keys_condition(stored)))
         if unprotected := self._unprotected():
             yield Condition(
                 "allow_from",
@@ -63,12 +63,25 @@ def login_condition(stored: Sequence[Issuer]) -> Condition | None:
     return Condition("login_rule", what, _remedy(faulty[0]))
 
 
+def keys_condition(stored: Sequence[Issuer]) -> Condition | None:
+    """Return the condition of the issuers that grant every key only because ``read`` used to."""
+    names = [issuer.name for issuer in stored if stored_rules.added_by_upgrade(issuer.allow)]
+    if not names:
+        return None
+    what = f"has login rules that kept the right to read every key in an upgrade (issuer {brief(names, _NAMES_MAX)})"
+    remedy = (
+        "repeat `discovery issuers add` with the settings in `discovery issuers list`, but without read:key:*. "
+        "If the workloads read keys, add a rule with read:key:PREFIX*"
+    )
+    return Condition("login_keys", what, remedy, "advice")
+
+
 def _remedy(issuer: Issuer) -> str:
     """Return the command that adds a condition. It repeats all settings, because it replaces them."""
     start = ["discovery", "issuers", "add", issuer.name]
     words = [*start, "--issuer", issuer.issuer, "--audience", issuer.audience, "--ttl", f"{issuer.ttl_ms / 1000:g}s"]
     words += ["--keys-url", issuer.keys_url] if issuer.keys_url else ["--keys", "FILE"]
-    for rule in issuer.allow:
+    for rule in stored_rules.to_show(issuer.allow):
         words += ["--allow", with_condition(rule, "CLAIM=VALUE") if protects_nothing(rule) else rule]
 
     condition = f"For CLAIM=VALUE, write whom to admit, or {EVERYONE} for everyone at a private issuer"

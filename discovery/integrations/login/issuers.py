@@ -13,8 +13,9 @@ from typing import Final
 import msgspec
 
 from discovery.api.request.context import Call
-from discovery.base.access import token_lifecycle
+from discovery.base.access import stored_rules, token_lifecycle
 from discovery.base.command import DropToken
+from discovery.base.model import Token
 from discovery.base.reserved_keys import core_keys
 from discovery.base.reserved_keys.issuer_record import Issuer
 from discovery.cluster.store import Store
@@ -41,7 +42,8 @@ def find_all(store: Store) -> list[Issuer]:
 def withdrawn(old: Issuer, new: Issuer | None) -> set[str]:
     """Return the rules that no longer hold after a change."""
     is_same = new is not None and (new.issuer, new.audience) == (old.issuer, old.audience)
-    return set(old.allow).difference(new.allow if new and is_same else ())
+    kept = stored_rules.to_show(new.allow) if new and is_same else ()
+    return set(stored_rules.to_show(old.allow)).difference(kept)
 
 
 def token_prefix(issuer: Issuer, subject: str) -> str:
@@ -58,13 +60,13 @@ async def revoke(call: Call, name: str, granted_by: Collection[str] | None = Non
     """
     tokens = [token for token in call.store.tokens() if token_lifecycle.login_issuer(token.name) == name]
     if granted_by is not None:
-        tokens = [
-            token
-            for token in tokens
-            if not token.expires_ms
-            and any(rules.may_have_granted(rule, permission) for rule in granted_by for permission in token.rules)
-        ]
+        tokens = [token for token in tokens if not token.expires_ms and _may_be_from(token, granted_by)]
     for start in range(0, len(tokens), _REVOCATIONS_AT_ONCE):
         batch = tokens[start : start + _REVOCATIONS_AT_ONCE]
         await asyncio.gather(*(call.registry.write(DropToken(token.name), actor=call.actor) for token in batch))
     return len(tokens)
+
+
+def _may_be_from(token: Token, granted_by: Collection[str]) -> bool:
+    permissions = stored_rules.to_show(token.rules)
+    return any(rules.may_have_granted(rule, permission) for rule in granted_by for permission in permissions)

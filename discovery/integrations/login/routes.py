@@ -15,6 +15,7 @@ from discovery.api.schema import codec, views
 from discovery.api.schema.requests import LABEL
 from discovery.api.schema.types import DURATION, TEXT, Body, Field, Kind, list_of, nullable
 from discovery.base import limits
+from discovery.base.access import stored_rules
 from discovery.base.command import Put
 from discovery.base.errors import Conflict, NotFound
 from discovery.base.reserved_keys.issuer_record import Issuer
@@ -70,13 +71,17 @@ async def login(call: Call) -> web.StreamResponse:
     fields = LOGIN.read(call.body)
     text, token = await call.app.state(Logins).log_in(call, fields["jwt"], current=fields.get("token") or "")
     left_s = round(max(0.0, token.expires_ms / 1000 - cluster_time(call.registry)), 3)
-    body = Login(text, token.name, token.rules, views.timestamp(token.expires_ms), left_s, left_s / 2)
+    allow = stored_rules.to_show(token.rules)
+    body = Login(text, token.name, allow, views.timestamp(token.expires_ms), left_s, left_s / 2)
     return call.json_response(body, UNCACHED_WRITE)
 
 
 def _view(issuer: Issuer) -> IssuerView:
     ids, ttl = [key.get("kid") for key in json.loads(issuer.keys)], issuer.ttl_ms / 1000
-    return IssuerView(issuer.name, issuer.issuer, issuer.audience, issuer.allow, ttl, ids, issuer.keys_url or None)
+    allow = stored_rules.to_show(issuer.allow)
+    view = IssuerView(issuer.name, issuer.issuer, issuer.audience, allow, ttl, ids, issuer.keys_url or None)
+    view.should_narrow = bool(stored_rules.added_by_upgrade(issuer.allow))
+    return view
 
 
 async def list_issuers(call: Call) -> web.StreamResponse:
@@ -94,6 +99,8 @@ def _read_issuer(call: Call) -> Issuer:
     for field in ("issuer", "audience", "allow"):
         if not getattr(issuer, field):
             codec.reject(field, "must not be empty")
+    if len(stored_rules.to_store(issuer.allow)) > limits.TOKEN_RULES_MAX:
+        codec.reject("allow", f"must have at most {limits.TOKEN_RULES_MAX} rules, and read counts twice")
     if not limits.LEASE_TTL_MS_MIN <= issuer.ttl_ms <= limits.LOGIN_TTL_MS_MAX:
         codec.reject("ttl", "must be 1s..24h", codec.seconds(issuer.ttl_ms))
     if ("keys" in fields) == ("keys_url" in fields):
@@ -107,7 +114,7 @@ def _read_issuer(call: Call) -> Issuer:
 
 def _check_rules(new: Issuer, old: Issuer | None) -> None:
     """Raise InvalidInput for a bad rule. Stored ones that work pass, because a rotation of the keys repeats them."""
-    working = [rule for rule in old.allow if not protects_nothing(rule)] if old else []
+    working = [rule for rule in stored_rules.to_show(old.allow) if not protects_nothing(rule)] if old else []
     faults = {rule: rules.fault(rule, new.issuer) for rule in new.allow if rule not in working}
     codec.reject_all(codec.field_error("allow", fault, rule) for rule, fault in faults.items() if fault)
 
@@ -131,7 +138,8 @@ async def put_issuer(call: Call) -> web.StreamResponse:
     await call.registry.barrier()
     _check_rules(new, issuers.find(call.store, new.name))
     key_set = await _keys(new, issuers.find(call.store, new.name))
-    new = msgspec.structs.replace(new, keys=key_set.keys)
+    written = ",".join(new.allow)
+    new = msgspec.structs.replace(new, keys=key_set.keys, allow=stored_rules.to_store(new.allow))
 
     old = issuers.find(call.store, new.name)  # it may have changed while the keys were loaded
     if old is None and len(issuers.find_all(call.store)) >= limits.ISSUERS_MAX:
@@ -140,7 +148,7 @@ async def put_issuer(call: Call) -> web.StreamResponse:
     revoked = await issuers.revoke(call, new.name, withdrawn)  # first, because a retry no longer sees the old rules
     result = await call.registry.write(Put(issuers.PREFIX + new.name, msgspec.json.encode(new)), actor=call.actor)
     revoked += await issuers.revoke(call, new.name, withdrawn)
-    detail = f"iss {new.issuer}; aud {new.audience}; keys {new.keys_url or 'given'}; allow {','.join(new.allow)}"
+    detail = f"iss {new.issuer}; aud {new.audience}; keys {new.keys_url or 'given'}; allow {written}"
     await audit.note(
         call.registry, call.actor, "setting", "changed" if old else "created", f"issuer {new.name}", detail
     )

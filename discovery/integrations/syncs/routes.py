@@ -42,8 +42,8 @@ def _candidates(store: Store) -> Iterator[tuple[str, str]]:
 def _view(call: Call, store: Store, kind: str, name: str) -> SyncView | None:
     """Return the view of a sync, or ``None`` if it has no state or the client may not see it."""
     sync, prefix = f"{kind}/{name}", sync_keys.prefix(name, kind)
-    may_read_keys = call.access.allows("read", AccessTarget(key=sync_keys.stale_key(sync)))
-    if not may_read_keys and not (kind == sync_keys.CLUSTER and _may_read_site(call, store, name)):
+    may_read = call.access.allows("read") or call.access.allows("read", AccessTarget(key=sync_keys.stale_key(sync)))
+    if not may_read and not (kind == sync_keys.CLUSTER and _may_read_site(call, store, name)):
         return None
     leases, replicas, followers = (
         {key.lease: key for _, key in store.keys(f"{prefix}{part}/", None, limits.LIST_LIMIT_MAX) if key.lease}
@@ -68,7 +68,7 @@ def _view(call: Call, store: Store, kind: str, name: str) -> SyncView | None:
         instances=sum(map(store.lease_weight, leases)) - keys + sum(count for _, count in report.instances),
         stale=record is not None,
         stale_since=views.timestamp(round(mark.since * 1000)) if mark else None,
-        reason=reason if may_read_keys else "",
+        reason=reason if may_read else "",
         warnings=report.warnings,
     )
 

@@ -29,7 +29,7 @@ class Agent:
         own_token = (lambda: "") if is_edge else None
         self.host = RecordKeeper(RecordFile(folder, "n1", boot), registry, self._override, own_token, lambda: self.now)
         self.info = self.host.identify(AgentInfo("n1", "10.0.0.1"))
-        authorizer = Authorizer(registry, acl.global_access("none"), None)
+        authorizer = Authorizer(registry, acl.ANONYMOUS["none"], None)
         self.transport = NodeTransport(registry, self.info, Allowlist(), authorizer)
         self.reconciler = Reconciler(None, self.host, self.transport, Scripts(), Allowlist())
         self.declared_checks: Any = {}

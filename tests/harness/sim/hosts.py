@@ -327,7 +327,7 @@ class SimEdge:
     def _build(self) -> None:
         machine, loop, address = self.machine, self._loop, self.machine.sockets.addresses[self.name]
         replica = Replica(self.name, FeedHub(lambda pid: None, loop.time), loop.time)
-        replica.token_required = bool(self.token)
+        replica.anonymous = "none" if self.token else "operate"
         feed = FeedClient(replica, self._urls, token_file=self.token)  # the simulated file has its content as its name
         upstream = Upstream(feed.followed_first, feed.servers)
         cluster = ClusterClient(feed.servers, feed.related, self._token, lambda: replica.store.revision)

@@ -9,7 +9,7 @@ import pytest
 from discovery.api.auth import Authorizer
 from discovery.api.request.router import Endpoint, Route
 from discovery.api.routes import ALL_ROUTES
-from discovery.base.access.acl import LEVEL, global_access
+from discovery.base.access.acl import ANONYMOUS, LEVEL
 from discovery.base.command import DropToken, PutToken
 from discovery.base.credentials import tokens
 from harness.api.mounted import is_mounted
@@ -73,6 +73,8 @@ async def test_routes_enforce_the_documented_permissions(caller: str, registry: 
             if path.startswith("/eureka") or path in ("/v1/acl/logout", "/v1/acl/token/self"):
                 continue  # Eureka has only one namespace, and these two need the token of a login
             is_for_agents = path.startswith(("/api/v1/agents/", "/api/v1/traefik"))  # these require system/agents
+            if scope == "edge":  # of these callers, those that may register everything can act as an edge
+                permission = "register"
             if path.startswith("/v1/traefik/"):  # no caller here has the rule that names Traefik
                 permission, scope = "operate", "all"
             expected = allowed(permission, "all" if is_for_agents else scope, CALLERS[caller])
@@ -87,7 +89,7 @@ async def test_routes_enforce_the_documented_permissions(caller: str, registry: 
 
 
 async def test_permissions_of_revoked_tokens_do_not_accumulate(registry: Any) -> None:
-    authorizer = Authorizer(registry, global_access("none"), None)
+    authorizer = Authorizer(registry, ANONYMOUS["none"], None)
     for number in range(50):
         text, token = tokens.generate(f"t{number}", ("read",))
         await registry.write(PutToken(token))

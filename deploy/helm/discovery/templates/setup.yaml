@@ -9,7 +9,7 @@
 {{- $_ := set $rules "sync" (list "operate:*" "register:key:sync/kubernetes/*" "register:key:sync/kubernetes-export/*") }}
 {{- end }}
 {{- if .Values.serviceMonitor.enabled }}
-{{- $_ := set $rules "metrics" (list "read") }}
+{{- $_ := set $rules "metrics" (list "read:*") }}
 {{- end }}
 
 {{- $secrets := list (printf "%s-ca" $name) }}

@@ -198,6 +198,7 @@ RULES: Final[tuple[Callable[[ClusterFacts], Iterator[Finding]], ...]] = (
     security.check_tokens,
     security.check_token_dates,
     security.check_host_tokens,
+    security.check_key_readers,
     hosts.check_conditions,
     quorum.check_cluster_size,
     quorum.check_replication_lag,

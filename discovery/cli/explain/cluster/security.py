@@ -6,7 +6,7 @@ from operator import itemgetter
 from typing import Final, Literal
 
 from discovery.api.schema.responses.tokens import TokenView
-from discovery.base.access import host_tokens
+from discovery.base.access import host_tokens, token_lifecycle
 from discovery.base.conditions import RENEW_REMEDY
 from discovery.base.credentials import rotation_plan
 from discovery.base.text import counted
@@ -141,6 +141,19 @@ def _is_dated_ahead(token: TokenView, now: float) -> bool:
     if token.created is None or token.expires is None:
         return False
     return token.expires > token.created and _left_s(token.created, now) > TOKEN_EARLY_S_MAX
+
+
+def check_key_readers(facts: ClusterFacts) -> Iterator[Finding]:
+    """Report the tokens that read every key only because ``read`` used to. Those of a login are their issuer's."""
+    names = [token.name for token in facts.tokens if token.should_narrow and token.state != "expired"]
+    if names := [name for name in names if not token_lifecycle.login_issuer(name)]:
+        count = counted(len(names), "token")
+        what = f"has {count} that kept the right to read every key in an upgrade: {', '.join(names)}"
+        remedy = (
+            "run `discovery tokens change NAME` with the rules in `discovery tokens list`, but without read:key:*. "
+            "If its program reads keys, add --allow 'read:key:PREFIX*'"
+        )
+        yield Finding("advice", "", what, remedy)
 
 
 def check_host_tokens(facts: ClusterFacts) -> Iterator[Finding]:

@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from discovery.api.schema.responses.tokens import NewToken, Tokens
 from discovery.api.schema.responses.whoami import Whoami
+from discovery.base.access import stored_rules
 from discovery.base.config.loader import load
 from discovery.base.syntax.inputs import duration_s
 from discovery.cli.setup import saved_ca, steps
@@ -53,13 +54,18 @@ def record_bootstrap(settings: dict[str, Any]) -> None:
 
 
 def _update_token(node: Client, name: str, secret: Field, allow: list[str]) -> None:
-    """Replace the token in a Secret, unless it works and has exactly these rules."""
+    """Make a Secret hold a token that works and has exactly these rules."""
     with Client(node.servers, secret.text) as holder:
         is_rejected = holder.get(path("whoami")).status == 401
-        if is_rejected or read(holder, path("whoami"), Whoami).allow != allow:
-            node.write("DELETE", path("tokens", name))
-            created = registry(node, "POST", path("tokens"), {"name": name, "allow": allow})
-            secret.write(decode(created, NewToken).token)
+        identity = None if is_rejected else read(holder, path("whoami"), Whoami)
+    if identity is not None and identity.allow == allow:
+        return
+    if identity is not None and identity.name == name:  # a new secret would reach the pods only after a delay
+        registry(node, "POST", path("tokens", name, "rules"), {"allow": allow})
+        return
+    node.write("DELETE", path("tokens", name))
+    created = registry(node, "POST", path("tokens"), {"name": name, "allow": allow})
+    secret.write(decode(created, NewToken).token)
 
 
 def _update_issuer(node: Client, name: str, login: dict[str, Any]) -> None:
@@ -75,6 +81,8 @@ def _update_issuer(node: Client, name: str, login: dict[str, Any]) -> None:
     issuer = kubernetes("GET", "/.well-known/openid-configuration")["issuer"]
     keys = kubernetes("GET", "/openid/v1/jwks")
     wanted = {"issuer": issuer, "audience": login["audience"], "allow": login["allow"], "ttl": duration_s(login["ttl"])}
+    if stored.get("should_narrow") and stored["allow"] == list(stored_rules.to_show(login["allow"])):
+        stored["allow"] = login["allow"]  # the values have not changed, so the pods keep the keys that they had
     has_settings = wanted.items() <= stored.items()
     is_current = has_settings and set(stored["key_ids"]) == {key["kid"] for key in keys["keys"]}
     if not is_current:

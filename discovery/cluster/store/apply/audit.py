@@ -12,7 +12,7 @@ import msgspec
 from msgspec.structs import asdict
 
 from discovery.base import feature_levels, limits, service_settings
-from discovery.base.access import token_lifecycle
+from discovery.base.access import stored_rules, token_lifecycle
 from discovery.base.command import AuditKind
 from discovery.base.model import Instance, KeyRecord, Policy, Port, Service, Token
 from discovery.base.reserved_keys import catalog_names, core_keys, openings, own_keys, project_keys
@@ -190,29 +190,31 @@ def status(old: Instance, new: Instance, *, by_operator: bool) -> Entry | None:
 # Tokens
 
 
-def tokens(before: Mapping[str, Token], after: Mapping[str, Token], wall_ms: int) -> Iterator[Entry]:
+def tokens(before: Mapping[str, Token], after: Mapping[str, Token], wall_ms: int, level: int) -> Iterator[Entry]:
     """Describe the differences between two token tables."""
     for name in sorted(before.keys() - after.keys()):
         has_expired = 0 < before[name].expires_ms <= wall_ms
         yield Entry("token", "removed", name, "it had expired") if has_expired else Entry("token", "revoked", name)
     for name in sorted(name for name, token in after.items() if before.get(name) is not token):
-        if (entry := _token(before.get(name), after[name])) is not None:
+        if (entry := _token(before.get(name), after[name], level)) is not None:
             yield entry
 
 
-def _token(old: Token | None, new: Token) -> Entry | None:
-    terms = _terms(new)
+def _token(old: Token | None, new: Token, level: int) -> Entry | None:
+    terms = _terms(new, level)
     if old is None or old.created_ms != new.created_ms:
         return Entry("token", "created", new.name, _join(*(f"{name} {_text(terms[name])}" for name in terms)))
-    changes = _join(_differences(_terms(old), terms), _overlap(new) if _overlap(old) != _overlap(new) else "")
+    overlap = _overlap(new) if _overlap(old) != _overlap(new) else ""
+    changes = _join(_differences(_terms(old, level), terms), overlap)
     if old.digest != new.digest:
         return Entry("token", "rotated", new.name, changes)
     action = "extended" if old.expires_ms != new.expires_ms else "changed"
     return Entry("token", action, new.name, changes) if changes else None
 
 
-def _terms(token: Token) -> dict[str, Any]:
-    return {"allow": token.rules, "expires": _time(token.expires_ms) if token.expires_ms else "never"}
+def _terms(token: Token, level: int) -> dict[str, Any]:
+    rules = stored_rules.as_written(token.rules) if level >= feature_levels.WRITTEN_RULES else token.rules
+    return {"allow": rules, "expires": _time(token.expires_ms) if token.expires_ms else "never"}
 
 
 def _overlap(token: Token) -> str:

@@ -38,7 +38,7 @@ async def hosts(registry, agent_scope, client, monkeypatch):
 
         async def edge(*nodes, state=None):
             urls, replica = [f"http://127.0.0.1:{target.port}" for target in nodes], copy.copy(registry)
-            replica.token_required, replica.store = False, state or registry.store
+            replica.anonymous, replica.store = "operate", state or registry.store
             servers = to_list(urls)
             upstream = Upstream(lambda: [url for url in servers.order() if url in urls] or urls, servers)
             link, agent = Link(upstream, AGENT, str, caught_up), AgentInfo("e1", "10.0.0.4", "edge")

@@ -68,7 +68,7 @@ def edge(registry: Any) -> Callable[..., Any]:
             return registry.visibility[0]
 
         replica = copy.copy(registry)
-        replica.node_id, replica.token_required = name, False
+        replica.node_id, replica.anonymous = name, "operate"
         servers = to_list(urls)
         upstream = Upstream(servers.order if urls else list, servers)
         link = Link(upstream, registration, lambda: token, caught_up)

@@ -379,11 +379,11 @@ async def test_short_watches_share_one_recheck_timer(monkeypatch: pytest.MonkeyP
         return token
 
     index: Any = SimpleNamespace(find=find, note_use=lambda *_: None)
-    authorizer = auth.Authorizer(SimpleNamespace(), acl.global_access("none"), None, index=index)
+    authorizer = auth.Authorizer(SimpleNamespace(), acl.ANONYMOUS["none"], None, index=index)
     for _ in range(50):
-        with authorizer.on_token_invalid(auth.TokenAccess(token, acl.global_access("none")), lambda: None):
+        with authorizer.on_token_invalid(auth.TokenAccess(token, acl.ANONYMOUS["none"], token.rules), lambda: None):
             pass
-    with authorizer.on_token_invalid(auth.TokenAccess(token, acl.global_access("none")), lambda: None):
+    with authorizer.on_token_invalid(auth.TokenAccess(token, acl.ANONYMOUS["none"], token.rules), lambda: None):
         await until(lambda: lookups)
         assert lookups == 1
 

@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from discovery.api import auth
 from discovery.api.edge.forwarder import Link
 from discovery.api.edge.upstream import Upstream
 from discovery.api.handlers import feed
@@ -18,6 +19,7 @@ from discovery.api.watch import edge_feed, manager
 from discovery.api.watch.pacing import Pacer
 from discovery.api.watch.watcher import Watcher
 from discovery.base import feature_levels, limits
+from discovery.base.access import acl, host_tokens
 from discovery.base.command import Meta, Put, PutToken, StartHistory, encode
 from discovery.base.credentials import tokens
 from discovery.base.errors import ConfigError, NotApplied
@@ -210,9 +212,10 @@ async def test_unrelated_cluster_changes_neither_state_nor_access(registry, clos
         serving(other, "operate" if closed else "none") as client,
         following(client, store=copy(registry), accept_history="h2") as edge,
     ):
-        edge.replica.token_required = closed
+        edge.replica.anonymous = own_policy = "none" if closed else "operate"
         await until(lambda: client.server.requests_count >= 3)
-        assert (edge.replica.store.history, edge.replica.token_required) == ("h1", closed)
+        assert edge.replica.store.history == "h1"
+        assert edge.replica.anonymous == own_policy
 
 
 def new_cluster() -> MemoryRegistry:
@@ -245,14 +248,25 @@ async def test_edge_reports_its_token_if_it_would_follow_the_cluster_that_refuse
         assert conditions(edge) == ["token"]
 
 
-async def test_closing_a_cluster_closes_a_chain_of_edges(registry) -> None:
+@pytest.mark.parametrize("anonymous", ["read-services", "read"])
+async def test_edge_reports_that_it_needs_a_token_although_anybody_may_read(registry, anonymous: str) -> None:
+    async with serving(registry, anonymous) as client, following(client, store=copy(registry)) as edge:
+        await until(lambda: conditions(edge))
+        (condition,) = edge.follower.conditions()
+        assert "--allow register:system/agents" in condition.remedy
+        assert edge.replica.anonymous == "read-services"
+
+
+@pytest.mark.parametrize("anonymous", ["none", "read-services"])
+async def test_closing_a_cluster_closes_a_chain_of_edges(registry, anonymous: str, monkeypatch) -> None:
+    monkeypatch.setattr(auth, "RECHECK_INTERVAL_S", 0.01)
     first = Replica("e0", FeedHub())
     first.install(copy(registry))
     async with serving(first, "inherit") as client, following(client) as second:
         await until(lambda: second.follower.following)
-        assert not second.replica.token_required
-        first.token_required = True
-        await until(lambda: second.replica.token_required)
+        assert second.replica.anonymous == "operate"
+        first.anonymous = anonymous
+        await until(lambda: second.replica.anonymous == anonymous)
 
 
 async def test_edge_reloads_the_state_after_compaction(registry, client, monkeypatch) -> None:
@@ -303,7 +317,7 @@ async def test_edge_rejects_a_cluster_with_another_zone(client) -> None:
 
 
 async def test_edge_rereads_its_token_file(registry, tmp_path) -> None:
-    text, token = tokens.generate("edges", ("read",))
+    text, token = tokens.generate("edges", host_tokens.EDGE_RULES)
     await registry.write(PutToken(token))
     file = tmp_path / "token"
     file.write_text("edges.wrong\n")
@@ -449,25 +463,25 @@ async def test_edge_serves_reads_and_forwards_writes(registry, client) -> None:
                 await until(lambda: second.knows("a"))
 
 
-@pytest.mark.parametrize(("anonymous", "is_required"), [("none", True), ("read", False)])
-async def test_edge_with_a_token_asks_an_old_node_whether_reads_need_one(
+@pytest.mark.parametrize(("is_required", "anonymous"), [("true", "none"), ("false", "operate")])
+async def test_edge_inherits_the_policy_of_an_old_node(
     registry, token_file, anonymous, is_required, monkeypatch
 ) -> None:
-    monkeypatch.setattr(feed, "_policy_header", lambda call: {})
+    monkeypatch.setattr(feed, "_policy_header", lambda call: {edge_frames.TOKEN_REQUIRED_HEADER: is_required})
     async with serving(registry, anonymous) as client, following(client, token_file=token_file) as edge:
         await until(lambda: edge.follower.following)
-        assert edge.replica.token_required is is_required
+        assert edge.replica.anonymous == anonymous
 
 
 @pytest.fixture
 async def token_file(registry, tmp_path) -> str:
-    text, token = tokens.generate("edges", ("read",))
+    text, token = tokens.generate("edges", host_tokens.EDGE_RULES)
     await registry.write(PutToken(token))
     (tmp_path / "token").write_text(text)
     return str(tmp_path / "token")
 
 
-@pytest.mark.parametrize("anonymous", ["none", "read", "register", "operate"])
+@pytest.mark.parametrize("anonymous", acl.ANONYMOUS)
 @pytest.mark.parametrize("has_state", [True, False])
 async def test_edge_needs_no_extra_request_to_learn_the_policy(registry, token_file, anonymous, has_state) -> None:
     async with (
@@ -475,18 +489,18 @@ async def test_edge_needs_no_extra_request_to_learn_the_policy(registry, token_f
         following(client, token_file=token_file, store=copy(registry) if has_state else None) as edge,
     ):
         await until(lambda: edge.follower.following)
-        assert edge.replica.token_required is (anonymous == "none")
+        assert edge.replica.anonymous == anonymous
         assert client.server.requests_count == (1 if has_state else 2)
 
 
-@pytest.mark.parametrize("is_required", [True, False])
-async def test_edge_with_a_token_inherits_the_policy_of_another_edge(registry, token_file, is_required) -> None:
+@pytest.mark.parametrize("anonymous", acl.ANONYMOUS)
+async def test_edge_with_a_token_inherits_the_policy_of_another_edge(registry, token_file, anonymous) -> None:
     first = Replica("e0", FeedHub())
     first.install(copy(registry))
-    first.token_required = is_required
+    first.anonymous = anonymous
     async with serving(first, "inherit") as client, following(client, token_file=token_file) as second:
         await until(lambda: second.follower.following)
-        assert second.replica.token_required is is_required
+        assert second.replica.anonymous == anonymous
 
 
 async def test_edge_waits_longer_for_a_slow_feed_only_until_it_has_caught_up(registry, client, monkeypatch) -> None:

@@ -23,14 +23,8 @@ def access(*texts: str) -> Access:
     [
         (
             "read",
-            [
-                EVERYTHING,
-                AccessTarget("a"),
-                AccessTarget("a", "b"),
-                AccessTarget(key="k"),
-                AccessTarget(key="", prefix=True),
-            ],
-            [],
+            [EVERYTHING, AccessTarget("a"), AccessTarget("a", "b")],
+            [AccessTarget(key="k"), AccessTarget(key="consul/settings"), acl.ALL_KEYS],
         ),
         (
             "read:a",
@@ -94,7 +88,7 @@ def test_permission_includes_lower_permissions() -> None:
         for granted in ("read", "register", "operate")
     ]
     assert allowed == [[True, False, False], [True, True, False], [True, True, True]]
-    assert not acl.global_access("none").allows_any("read")
+    assert not acl.ANONYMOUS["none"].allows_any("read")
 
 
 @given(LABEL, LABEL, LABEL, LABEL)
@@ -182,7 +176,9 @@ def test_only_clients_that_read_the_same_share_a_cached_response() -> None:
     scopes = ("a", "b", "a/web", "a/db", "key:a", "key:b")
     assert len({access(f"read:{scope}").read_scope for scope in scopes}) == len(scopes)
     assert access("read:a", "read:b").read_scope == access("register:b", "read:a").read_scope
-    assert access("read").read_scope == ""
+    assert access("read", "read:key:*").read_scope == ""
+    readers = (["read"], ["read:*"], ["read", "read:key:a"], ["register"])
+    assert len({access(*rules).read_scope for rules in readers}) == len(readers)
     assert access().read_scope != ""
 
 
@@ -230,9 +226,17 @@ def test_scope_takes_only_possible_names(prefix: str) -> None:
     assert [name for name in valid + invalid if parse_rule(prefix + name)] == valid
 
 
-def test_global_access_has_exactly_its_permission() -> None:
-    assert acl.global_access("read").allows("read")
-    assert not acl.global_access("read").allows("register")
+@pytest.mark.parametrize("rule", ["register", "operate"])
+def test_unscoped_rule_that_writes_keys_also_reads_them(rule: str) -> None:
+    assert access(rule).allows("read", acl.ALL_KEYS)
+
+
+def test_anonymous_value_has_exactly_its_permission() -> None:
+    assert acl.ANONYMOUS["read-services"].allows("read")
+    assert not acl.ANONYMOUS["read-services"].allows("read", AccessTarget(key="k"))
+    assert acl.ANONYMOUS["read"].allows("read", acl.ALL_KEYS)
+    assert acl.ANONYMOUS["read"].allows("read")
+    assert not acl.ANONYMOUS["read"].allows("register")
     assert acl.FULL.allows("operate")
 
 

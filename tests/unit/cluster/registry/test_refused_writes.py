@@ -79,6 +79,7 @@ REQUESTS = [
     ("POST", "/api/v1/cluster/rotation", {"credential": "secret", "replace": "none"}),
     ("POST", "/api/v1/tokens", {"name": "spare", "allow": ["read"]}),
     *(("POST", f"/api/v1/tokens/spare/{action}", {"overlap": "1h"}) for action in ("rotate", "retire", "extend")),
+    ("POST", "/api/v1/tokens/spare/rules", {"allow": ["read:*"]}),
     ("DELETE", "/api/v1/tokens/spare", None),
     ("POST", "/api/v1/revocations", {"token": "spare.secret"}),
     ("PUT", "/api/v1/issuers/web", {"issuer": "a", "audience": "b", "allow": ["read:{sub}"], "keys": Signer().pem}),

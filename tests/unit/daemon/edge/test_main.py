@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from discovery.base.access import acl
 from discovery.base.command import Meta, Put, StartHistory, encode
 from discovery.base.config.loader import load
 from discovery.base.config.schema import Config, with_value
@@ -166,10 +167,10 @@ async def test_corrupt_state_file_is_ignored(config: Config, damage: bytes | Non
 
 
 @pytest.mark.parametrize("has_token", [False, True])
-@pytest.mark.parametrize("record", ["open", "closed", "damaged", "missing"])
+@pytest.mark.parametrize("record", [*acl.ANONYMOUS, "damaged", "missing", "older"])
 async def test_access_after_a_restart(config: Config, record: str, has_token: bool) -> None:
     before, after = await saved(config), replica()
-    before.token_required = record == "closed"
+    before.anonymous = record
     state_file = StateFile(with_value(config, "edge.token_file", "edge.token" if has_token else ""))
     await state_file.save(before)
     file = Path(config.data_dir) / METADATA_FILE
@@ -177,14 +178,17 @@ async def test_access_after_a_restart(config: Config, record: str, has_token: bo
         file.write_bytes(b"")
     elif record == "missing":  # as left by 0.1.0
         file.unlink()
+    elif record == "older":
+        file.write_text('{"token_required": true, "level": 16}')
     await state_file.load(after)
-    assert after.token_required == (has_token if record == "missing" else record != "open")
+    assumed = {"damaged": "none", "missing": "none" if has_token else "operate", "older": "none"}
+    assert after.anonymous == assumed.get(record, record)
 
 
 async def test_edge_with_a_token_is_closed_before_its_first_sync(config: Config) -> None:
     edge = replica()
     await StateFile(with_value(config, "edge.token_file", "edge.token")).load(edge)
-    assert edge.token_required
+    assert edge.anonymous == "none"
 
 
 @pytest.mark.parametrize(
@@ -201,7 +205,7 @@ def test_anonymous_setting_of_an_edge(env: dict[str, str], expected: str) -> Non
 
 
 def test_node_cannot_inherit_access() -> None:
-    with pytest.raises(ConfigError, match="must be none, read, register or operate"):
+    with pytest.raises(ConfigError, match="must be none, read-services, read, register or operate"):
         load(None, {}, {"http_anonymous": "inherit"})
 
 

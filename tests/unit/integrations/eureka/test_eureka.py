@@ -114,7 +114,7 @@ def edge_of(registry: MemoryRegistry, node: Client) -> Any:
         return True
 
     replica: Any = copy.copy(registry)
-    replica.node_id, replica.token_required = "e1", True
+    replica.node_id, replica.anonymous = "e1", "none"
     servers = to_list([f"http://127.0.0.1:{node.port}"])
     link = Link(Upstream(servers.order, servers), caught_up=caught_up)
     return serving(replica, "inherit", link=link, agent=AgentInfo("e1", "10.0.0.4", "edge"))

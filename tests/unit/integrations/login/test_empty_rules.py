@@ -17,6 +17,7 @@ def test_remedy_quotes_the_settings_and_keeps_the_other_rules():
     assert shlex.split(command) == [
         *("discovery", "issuers", "add", "ci", "--issuer", "$(id)", "--audience", "a b", "--ttl", "1.5s"),
         *("--keys-url", issuer.keys_url, "--allow", "read if aud=x and CLAIM=VALUE", "--allow", "read:{team}"),
+        *("--allow", "read:key:* if aud=x and CLAIM=VALUE"),
     ]
 
 

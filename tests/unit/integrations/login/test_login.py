@@ -336,7 +336,7 @@ async def test_restored_rule_that_tests_no_claim_is_listed_but_admits_nobody(nod
     registry.apply(Delete(issuers.PREFIX + "ci"))
     restore(registry, saved)
 
-    assert (await operator.request("GET", "/api/v1/issuers")).json["issuers"][0]["allow"] == ["read"]
+    assert (await operator.request("GET", "/api/v1/issuers")).json["issuers"][0]["allow"] == ["read", "read:key:*"]
     assert "a rule tests no claim" in (await log_in(node)).json["detail"]
     assert (await consul_login(node)).status == 403
     assert (await trust(operator, allow=["read"])).status == 400

@@ -74,7 +74,7 @@ async def test_edge_requires_a_token_once_its_cluster_does(
     early.send(CLUSTER)
     assert set((await early.receive()).resources) == {"web.default", "db.default"}
 
-    replica.token_required = True
+    replica.anonymous = "none"
     late = await xds.envoy()
     late.send(CLUSTER)
     for anonymous in (early, late):
