@@ -27,7 +27,8 @@ def check_agent_permission(node: Node, edge: Edge, token_file: Path) -> None:
     assert [entry["Node"] for entry in edge.request("GET", "/v1/catalog/service/web").json()] == [edge.id]
     assert put_service({}).status == 403
     assert edge.request("PUT", "kv/other", b"1", headers=app).status == 403
-    assert edge.request("PUT", "kv/other", b"1", headers=edge.operator).status == 200, "as the container tracker does"
+    # The container tracker writes like this. The edge may not have read its new token yet.
+    eventually(lambda: edge.request("PUT", "kv/other", b"1", headers=edge.operator).status == 200, what="the new token")
     assert edge.request("GET", "tokens", headers=edge.operator).status == 403
 
 

@@ -94,7 +94,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     authority.install(files, authority.issue("e1", HOST))
     with running_cluster(folder / "nodes", 1, options=["--http-anonymous", "none"]) as cluster:
         [node] = cluster
-        (folder / "token").write_text(node.create_token("reader", "read"))
+        (folder / "token").write_text(node.create_token("edges", "read", "register:system/agents"))
         options = ["--token-file", str(folder / "token"), "--http-cert", files.cert, "--http-key", files.key]
         options += ["--xds", f"{HOST}:{xds_port}", "--locality", "eu/a"]
         with running_edge(folder / "edges", cluster.urls, options=options) as edge:

@@ -1,6 +1,6 @@
 """Translate between the rules that users write and those that tokens and issuers store. No I/O.
 
-Before 0.13.0, ``read`` covered every key. A stored ``read`` keeps that meaning, so users see it with ``read:key:*``.
+A stored ``read`` covers every key, as in the releases that wrote it, so users see it together with ``read:key:*``.
 That migrates the tokens and issuers of every release and of every backup, without a write that could be missed.
 
 Today's ``read`` is stored as two rules that all releases accept: ``read:*`` and :data:`_REST`. An older node or edge
