@@ -421,7 +421,7 @@ def _relay(call: Call, reply: Reply) -> web.Response:
 async def _relay_stream(call: Call, reply: Reply, source: aiohttp.ClientResponse) -> web.StreamResponse:
     response = call.responses.stream("", {})
     response.headers.update(_relayed_headers(reply))
-    if TOKEN_REQUIRED_HEADER in response.headers and call.app.rejects_anonymous_reads():
+    if TOKEN_REQUIRED_HEADER in response.headers and call.app.anonymous_policy() in acl.HIDES_KEYS:
         response.headers[TOKEN_REQUIRED_HEADER] = "true"  # the edge that reads this feed inherits this one's policy
     complete = False
     try:
