@@ -93,7 +93,7 @@ def test_scraper_tracks_registration_drain_and_eviction(node: Node, tmp_path: Pa
     binary = require_tool(program, program)
     port = free_port()
     (tmp_path / "ca.pem").symlink_to(node.home / "ca.pem")
-    (tmp_path / "prometheus.token").write_text(node.create_token(program, "read"))
+    (tmp_path / "prometheus.token").write_text(node.create_token(program, "read:*"))
     file = example(
         "prometheus-http-sd.yml", tmp_path, api=f"{HOST}:{node.http_port}", refresh="refresh_interval: 1s",
         scrape="scrape_interval: 1s",

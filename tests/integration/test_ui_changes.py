@@ -28,7 +28,7 @@ VISIBLE_DESCRIPTION = """(control) => {
 
 @pytest.fixture(scope="module")
 def reader(node: Host) -> str:
-    return node.create_token("viewer", "read")
+    return node.create_token("viewer", "read", "read:key:*")
 
 
 @pytest.fixture
@@ -196,7 +196,7 @@ def test_keys_tokens_and_sessions_follow_the_token(page: Any, node: Host, reader
         assert_refused(page, name, "“register” on the key app/a")
 
     page.locator("#key-actions").get_by_role("button", name="Use another token…").click()
-    page.locator("#token-field").fill(node.create_token("app", "read", "register:key:app/*"))
+    page.locator("#token-field").fill(node.create_token("app", "read", "read:key:*", "register:key:app/*"))
     page.keyboard.press("Enter")
     click(page, "Edit")
     click(page, "Discard")

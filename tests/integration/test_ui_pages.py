@@ -531,7 +531,7 @@ def test_pages_name_the_missing_permission(page: Any, tmp_path: Path, audit: Aud
         page.locator("#tokens .token", has_text="read:key:app/*").get_by_text("operator@n1").wait_for()
         click(page, "New token…")
         page.locator("#create-name").fill("viewer")
-        page.locator("#create-rules").fill("read")
+        page.locator("#create-rules").fill("read:key:app/*")
         click(page, "Create")
         page.locator("#secret-dialog").wait_for()
         bearer = {"Authorization": f"Bearer {page.locator('#secret').inner_text()}"}
