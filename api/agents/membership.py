@@ -11,7 +11,15 @@ from discovery.api.agents.admission import admitted
 from discovery.api.handlers.instance_search import can_read_agents
 from discovery.api.handlers.operator import readable_conditions
 from discovery.api.http.proxies import is_proxied
-from discovery.api.request.context import AGENT_HELD, AGENT_LOCK, AGENT_RENEWAL, ALREADY_VISIBLE, JSON, Call
+from discovery.api.request.context import (
+    AGENT_HELD,
+    AGENT_LOCK,
+    AGENT_RENEWAL,
+    AGENT_WAIT_MS,
+    ALREADY_VISIBLE,
+    JSON,
+    Call,
+)
 from discovery.api.request.pagination import in_slices
 from discovery.api.request.token_access import require_agent
 from discovery.api.schema import codec, requests
@@ -173,7 +181,10 @@ async def heartbeat(call: Call) -> web.StreamResponse:
     require_agent(call, _name(call))
     name, fields = _name(call), HEARTBEAT.read(call.body)
     contacts = cast(NodeRegistry, call.registry).agents  # edges forward all writes
-    if not await contacts.renew(agent_membership.lease_of(call.store, name, fields["registration"])):
+    lease = agent_membership.lease_of(call.store, name, fields["registration"])
+    if (waited_ms := call.request.headers.get(AGENT_WAIT_MS)) is not None:  # first, because the renewal has to wait
+        contacts.report_wait(codec.decimal(AGENT_WAIT_MS, waited_ms) / 1000, name)
+    if not await contacts.renew(lease):
         raise NotFound(f"the lease of agent {name} has expired: register it again")
     if "revision" in fields:
         raised = _with_nat(call, name, fields.get("conditions", ()))

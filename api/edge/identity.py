@@ -15,7 +15,16 @@ from discovery.api.auth import Authorizer, request_token
 from discovery.api.caller import AGENT, AGENT_TOKEN, ANONYMOUS, HOPS
 from discovery.api.http.problem import BadRequest
 from discovery.api.http.proxies import HIDDEN, NAMED, PROXY
-from discovery.api.request.context import AGENT_HELD, AGENT_LOCK, AGENT_RENEWAL, CLIENT, IDEMPOTENCY_KEY, LEVEL, Call
+from discovery.api.request.context import (
+    AGENT_HELD,
+    AGENT_LOCK,
+    AGENT_RENEWAL,
+    AGENT_WAIT_MS,
+    CLIENT,
+    IDEMPOTENCY_KEY,
+    LEVEL,
+    Call,
+)
 from discovery.api.request.senders import NEW_PROCESS
 from discovery.base import feature_levels
 from discovery.base.access import acl
@@ -42,6 +51,7 @@ _PASSED_ON: Final = frozenset(
         AGENT_LOCK,
         AGENT_HELD,
         AGENT_RENEWAL,
+        AGENT_WAIT_MS,
     )
 )
 _AUTHORIZATION: Final = hdrs.AUTHORIZATION.lower()

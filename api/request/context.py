@@ -60,6 +60,8 @@ AGENT_LOCK: Final = istr("X-Registry-Agent-Lock")
 """``AgentInfo.lock``, in an edge's own requests."""
 AGENT_RENEWAL: Final = istr("X-Registry-Agent-Renewal")
 """``AgentInfo.renewal``, in an edge's registration. Nodes of the previous release would refuse it as a field."""
+AGENT_WAIT_MS: Final = istr("X-Registry-Agent-Wait-Ms")
+"""In an edge's heartbeat: for how long new connections have waited there. The previous release ignores it."""
 AGENT_HELD: Final = istr("X-Registry-Agent-Held")
 """In a registration: ``true`` if this process held the name and was not refused since, ``false`` if it is a copy."""
 LEVEL: Final = istr("X-Registry-Level")

@@ -70,6 +70,16 @@ def test_agent_without_files_keeps_its_services_and_says_so(agent: Host, checked
     eventually(lambda: "Too many open files" in run_cli("status", code=None).stdout, what="the condition")
 
 
+def test_time_without_files_counts_against_no_lease(agent: Host) -> None:
+    service = f"script-{agent.id}"
+    assert agent.register(service, "a", "10.2.0.1", ttl=3).status == 201
+    with descriptor_limit([agent.node_process()], 3):
+        throughout(lambda: agent.query(f"{service}.default").answers, 4, "the instance to stay in DNS")
+    assert agent.request("PUT", f"namespaces/default/services/{service}/instances/a/heartbeat").status == 200
+    eventually(lambda: "cannot accept connections" in run_cli("status", code=None).stdout, what="the condition")
+    eventually(lambda: not agent.query(f"{service}.default").answers, what="the expiry of the silent instance")
+
+
 @pytest.mark.long
 def test_prometheus_leaves_watches_for_other_local_clients(agent: Host, node: Host, tmp_path: Path) -> None:
     program = require_client("prometheus")  # Debian builds it without consul_sd_configs

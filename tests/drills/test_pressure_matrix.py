@@ -254,8 +254,6 @@ def test_pressure_splits_no_database_and_expires_no_instance(shop, cell, duratio
             assert results[database].returncode == 1
             assert "--force" in results[database].stderr
             assert after[database] == old
-    if (cell.process, cell.pressure) == ("main", "no_descriptors") and expired == {f"{cell.host}-script"}:
-        pytest.xfail("a known fault: the daemon accepts no connection, and lease time goes on for those who need one")
     assert expired - cell.unheard_clients() == set()
 
 

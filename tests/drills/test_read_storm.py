@@ -33,7 +33,8 @@ from discovery.cli.drill.workload import running
 from discovery.integrations.envoy.xds import grpc
 from discovery.integrations.envoy.xds.messages import ENDPOINTS
 from discovery.integrations.envoy.xds.server import AGGREGATED
-from harness.cluster.nodes import Cluster, Node, free_port
+from harness.cluster.installations import Host
+from harness.cluster.nodes import HOST, Cluster, Node, free_port
 from harness.cluster.pressure import cpu_limit
 from harness.cluster.secured import SecuredCluster
 from harness.waiting import eventually
@@ -170,7 +171,7 @@ async def reconnecting(node: Node, api: str) -> AsyncIterator[dict[str, ReadCoun
         yield {api: counts}
 
 
-def keep_alive(node: Node, id: str, end: float) -> float:
+def keep_alive(node: Node | Host, id: str, end: float) -> float:
     """Send heartbeats to one node, each on a new connection. Return the longest that one took."""
     slowest_s = 0.0
     while (started := time.monotonic()) < end:
@@ -253,3 +254,18 @@ def test_heartbeat_behind_the_handshakes_of_a_storm_keeps_its_instance(
         for _ in range(CLIENTS):
             stack.enter_context(socket.create_connection((node.host, node.http_port))).sendall(hello)
         print_result(f"handshakes, {role}: slowest heartbeat {heartbeats.result():.2f} s")
+
+
+def test_heartbeat_behind_the_reads_of_a_storm_keeps_its_instance(
+    agent: Host, print_result: Callable[[str], None]
+) -> None:
+    raise_file_limit()
+    read = client_hello() if agent.tls else f"GET {BIG} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode()
+    with contextlib.ExitStack() as stack, ThreadPoolExecutor(1) as pool:
+        assert agent.register("big", f"alive-{agent.id}", "10.2.0.1", ttl=TTL_S).status == 201
+        heartbeats = pool.submit(keep_alive, agent, f"alive-{agent.id}", time.monotonic() + 3 * TTL_S)
+        stack.enter_context(cpu_limit([agent.node_process()], 0.15 if agent.tls else 0.05))
+        for number in range(CLIENTS):
+            source = (f"127.0.1.{number % 250 + 1}", 0)
+            stack.enter_context(socket.create_connection((HOST, agent.http_port), source_address=source)).sendall(read)
+        print_result(f"reads, {agent.id}: slowest heartbeat {heartbeats.result():.2f} s")

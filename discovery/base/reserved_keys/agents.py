@@ -275,3 +275,9 @@ def stored_flags(key: Callable[[str], KeyRecord | None]) -> dict[str, bool]:
 def liveness_key(name: str) -> str:
     """Return the key that is attached to an agent's lease. It exists while the agent is alive."""
     return f"{core_keys.ALIVE}/{name}/{LIVENESS_CHECK}"
+
+
+def agent_of_liveness_key(key: str) -> str:
+    """Return the name in a :func:`liveness_key`, or an empty string for any other key."""
+    name = key.removeprefix(f"{core_keys.ALIVE}/").partition("/")[0]
+    return name if key == liveness_key(name) else ""

@@ -1,44 +1,58 @@
-"""Keep leases alive whose heartbeats may be waiting in a node's queue of new connections.
+"""Tell the leader that heartbeats may be waiting in the queue of new connections of a node or an edge.
 
-Reads give way to heartbeats only once a node has seen the request. Before that, a heartbeat waits behind the TLS
-handshakes of a storm of readers, which take seconds on a busy host. The leader then grants the same grace as after a
-stall, so no storm can keep a dead instance for longer than that.
+An edge reports that with its own heartbeat, and its node passes it on. :mod:`.stalls` has the effect.
 """
 
-import math
 from collections.abc import Callable
 from typing import Final
 
+import msgspec
+
 from discovery.base import limits
+from discovery.base.errors import InvalidInput
+from discovery.base.reserved_keys import agents
 from discovery.cluster.lease.leadership import Consensus, Leadership, retrieve_exception
+from discovery.cluster.store import Store
 
 KIND: Final = "backlog"
-LATE_S: Final = 1.0  # a client that renews a TTL of 3 s each second has two seconds to spare
-REPORT_INTERVAL_S: Final = 0.25
+_reports: Final[msgspec.msgpack.Decoder[tuple[float, str]]] = msgspec.msgpack.Decoder(tuple[float, str])
 
 
 class Backlog:
-    """One node's reports of late connections and, at the leader, their effect. ``clock`` returns monotonic seconds."""
+    """One node's reports of late connections and, at the leader, their effect."""
 
-    def __init__(self, raft: Consensus, leadership: Leadership, clock: Callable[[], float]) -> None:
+    def __init__(self, raft: Consensus, leadership: Leadership, store: Callable[[], Store]) -> None:
         self._raft = raft
         self._leadership = leadership
-        self._clock = clock
-        self._reported_at = -math.inf
-        raft.on_request(KIND, lambda peer, payload: self._excuse())
+        self._store = store
+        leadership.lessor.hosts_of = self._hosts_of
+        raft.on_request(KIND, self._handle_report)
 
-    def note_wait(self, seconds: float) -> None:
-        """Record for how long a new connection has waited."""
-        if seconds < LATE_S or self._clock() - self._reported_at < REPORT_INTERVAL_S:
-            return
-        self._reported_at = self._clock()
+    def report(self, waited_s: float, edge: str = "") -> None:
+        """Report for how long new connections have waited at an edge, or else at this node."""
         if self._leadership.ready:
-            self._excuse()
+            self._leadership.lessor.stalls.note(self._leadership.now(), waited_s, edge)
         elif self._leadership.leader is not None:  # one of the previous release refuses this
-            response = self._raft.request(self._leadership.leader, KIND, b"", limits.HEARTBEAT_TIMEOUT_S)
+            payload = msgspec.msgpack.encode((waited_s, edge))
+            response = self._raft.request(self._leadership.leader, KIND, payload, limits.HEARTBEAT_TIMEOUT_S)
             response.add_done_callback(retrieve_exception)
 
-    def _excuse(self) -> bytes:
+    def _handle_report(self, peer: str, payload: bytes) -> bytes:
+        try:
+            waited_s, edge = _reports.decode(payload)
+        except (msgspec.MsgspecError, UnicodeDecodeError) as error:
+            raise InvalidInput(f"cannot decode a report of late connections: {error}") from error
         if self._leadership.ready:
-            self._leadership.lessor.excuse(self._leadership.now())
+            self.report(waited_s, edge)
         return b""
+
+    def _hosts_of(self, id: int) -> set[str]:
+        """Return the agents of a lease's instances, or the one whose liveness it shows. Other keys have no host."""
+        store = self._store()
+        lease = store.lease(id)
+        if lease is None:
+            return set()
+        records = filter(None, (store.instance(*names) for names in lease.instances))
+        hosts = {record.spec.agent.lower() for record in records}
+        hosts.update(filter(None, map(agents.agent_of_liveness_key, lease.keys)))
+        return hosts or {""}

@@ -124,7 +124,7 @@ class Leadership:
         now = self._lease_clock.now(monotonic, self.paused or self._was_stalled)
         # Checked here, because after a pause of the process an eviction may run before the next tick.
         if monotonic - self._served_at >= GRACE_AFTER_S and self.ready:
-            self.lessor.excuse(now)
+            self.lessor.stalls.note(now)
         if not self._was_stalled:
             self._served_at = monotonic
         return now

@@ -16,7 +16,8 @@ The replicated state holds leases and their TTLs. Deadlines exist only here, in 
 5. Time during which the process did not run (a pause, swapping) does not count: see :class:`LeaseClock`. Nor does time
    during which it cannot confirm its leadership or write, or clients reject its certificate
    (:mod:`discovery.cluster.lease.pause`).
-6. After a stall that has made heartbeats fail, each lease gets ``STALL_GRACE_S`` more until it is renewed.
+6. After a stall that has made heartbeats fail, a lease gets a grace until it is renewed
+   (:mod:`discovery.cluster.lease.stalls`).
 
 The data structure is a lazy timing wheel. A heartbeat only stores a float, and the lease is moved when its old bucket
 comes up. A second wheel, with buckets of one second, schedules the *checkpoints*: log entries with the remaining time
@@ -25,12 +26,13 @@ of long leases that have missed heartbeats (:mod:`discovery.cluster.lease.checkp
 
 import heapq
 import math
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 import msgspec
 
 from discovery.base import limits
+from discovery.cluster.lease.stalls import Stalls
 from discovery.cluster.store.tables.leases import LeaseRecord
 
 BUCKETS_PER_S: Final = 50
@@ -40,7 +42,6 @@ BUCKET_LEASES: Final = 1_000  # moving this many takes about a millisecond
 CHECKPOINT_AFTER_S_MAX: Final = 300.0
 CHECKPOINT_STEP_S: Final = 15.0
 CARRYOVER_GRACE_S: Final = 0.25  # for heartbeats that a leadership transfer delayed
-STALL_GRACE_S: Final = 5.0  # for edges and clients to end a failed attempt, back off and connect again
 _NO_BUCKET: Final = 0  # the lease is not on the wheel
 
 
@@ -147,10 +148,9 @@ class _Clock(msgspec.Struct, gc=False):
     def deadline(self) -> float:
         return self.renewed + self.ttl_ms / 1000
 
-    def due_at(self, stalled_at: float) -> float:
-        """Return the deadline, with the grace if the lease was not renewed since the last stall."""
-        deadline = self.renewed + self.ttl_ms / 1000
-        return deadline + STALL_GRACE_S if self.renewed <= stalled_at else deadline
+    def due_at(self, id: int, stalls: Stalls) -> float:
+        """Return the deadline, with the grace for the stalls since the last renewal."""
+        return self.deadline() + stalls.grace_s(id, self.renewed)
 
 
 class _Cohort(msgspec.Struct):
@@ -171,8 +171,11 @@ class Lessor:
         self._wheel = TimingWheel()
         self._checkpoint_wheel = TimingWheel()
         self._promoted = 0.0
-        self._stalled_at = -math.inf
         self.active = False
+        self.hosts_of: Callable[[int], Collection[str]] = lambda id: ("",)
+        """Returns the hosts that a lease belongs to, as :class:`Stalls` needs them."""
+        self.stalls = Stalls(self.hosts_of)
+        """The stalls of this term (rule 6)."""
         self.is_awaited: Callable[[int, float], bool] = lambda id, now: False
         """Returns whether an overdue lease that nobody has renewed since the promotion must not expire yet."""
         self.evicting: set[int] = set()
@@ -239,7 +242,7 @@ class Lessor:
         """Drop all clocks, because this node is not the leader."""
         self.active = False
         self._clocks = {}
-        self._stalled_at = -math.inf
+        self.stalls = Stalls(self.hosts_of)
         self.evicting.clear()
         self.checkpointed.clear()
         self.braked.clear()
@@ -248,16 +251,9 @@ class Lessor:
 
     def export(self, at: float) -> Iterator[tuple[int, int]]:
         """Demote, and return a lazy iterator over each lease's ID and the milliseconds from ``at`` to its deadline."""
-        clocks, stalled_at = self._clocks, self._stalled_at
+        clocks, stalls = self._clocks, self.stalls
         self.demote()
-        return ((id, max(0, math.ceil((clock.due_at(stalled_at) - at) * 1000))) for id, clock in clocks.items())
-
-    def excuse(self, now: float) -> None:
-        """Give every lease the grace, because the cluster has stalled until ``now``.
-
-        Graces do not add up, so a disk that stalls again and again cannot keep a dead instance forever.
-        """
-        self._stalled_at = now
+        return ((id, max(0, math.ceil((clock.due_at(id, stalls) - at) * 1000))) for id, clock in clocks.items())
 
     def shorten(self, remaining: Iterable[tuple[int, int]], now: float) -> None:
         """Apply the previous leader's :meth:`export`, counted from the promotion, to leases not renewed since then."""
@@ -384,7 +380,9 @@ class Lessor:
             work_max -= len(ids)
             for id in ids:
                 clock = self._clocks[id]
-                bucket = _bucket(clock.due_at(self._stalled_at))
+                bucket = _bucket(clock.deadline())
+                if bucket <= bucket_now:  # look again within a second, because a renewal ends the grace
+                    bucket = min(_bucket(clock.due_at(id, self.stalls)), bucket_now + BUCKETS_PER_S)
                 if bucket <= bucket_now and clock.inherited and self.is_awaited(id, now):
                     bucket = bucket_now + BUCKETS_PER_S  # ask again in a second
                 if bucket <= bucket_now:
@@ -410,7 +408,7 @@ class Lessor:
             if clock is None:
                 continue
             was_restarted = clock.version != due.version or clock.bucket != _NO_BUCKET
-            if not was_restarted and clock.due_at(self._stalled_at) <= now:
+            if not was_restarted and clock.due_at(due.id, self.stalls) <= now:
                 expired.append(due)
             else:
                 self._schedule(due.id, clock, now)

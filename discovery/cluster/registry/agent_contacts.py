@@ -106,6 +106,7 @@ class AgentContacts:
         calls: the counts of calls of this node's host and its edges.
         refusals: the registrations that this node and its edges have refused.
         own_installed_revision: returns that of this node's host; see :class:`Lag`.
+        report_wait: tells the leader for how many seconds new connections have waited at an edge.
     """
 
     def __init__(
@@ -130,6 +131,7 @@ class AgentContacts:
         self.calls = CallBoard(raft, self.has_reported)
         self.refusals = RefusalBoard(raft, revision, clock)
         self.own_installed_revision: Callable[[], int | None] = lambda: None
+        self.report_wait: Callable[[float, str], None] = lambda waited_s, edge: None
         self._reports: dict[str, _Report] = {}  # by edge, oldest first
         self._prune_above = 0
         self._waiting: list[tuple[int, asyncio.Future[bool]]] = []  # bounded by the number of HTTP connections

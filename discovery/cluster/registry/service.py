@@ -155,7 +155,7 @@ class Registry:
         self._heartbeats = HeartbeatService(
             raft, self.lead, lambda: self.store, self.evictions, self.checkpoints, self._remaining
         )
-        self.backlog = Backlog(raft, self.lead, self._clock)
+        self.backlog = Backlog(raft, self.lead, lambda: self.store)
         self._carryover = Carryover(raft, self.lead, self._tasks, lambda: self.store, self.evictions)
 
         self.traefik = TraefikBoard(raft, lambda: self.store, self._clock)
@@ -168,6 +168,7 @@ class Registry:
             self._clock,
             lambda: conditions_of(self),
         )
+        self.agents.report_wait = self.backlog.report
         self.fleet_samples.append(self.agents.samples)
 
         self._freshness = Freshness(raft.status, self._clock)

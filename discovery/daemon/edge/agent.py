@@ -21,7 +21,7 @@ import msgspec
 from aiohttp import hdrs
 
 from discovery.api.edge.upstream import Reply, Request, Upstream
-from discovery.api.request.context import AGENT_HELD, AGENT_LOCK, AGENT_RENEWAL
+from discovery.api.request.context import AGENT_HELD, AGENT_LOCK, AGENT_RENEWAL, AGENT_WAIT_MS
 from discovery.base.access import trust
 from discovery.base.command import PortState
 from discovery.base.conditions import Condition
@@ -141,6 +141,7 @@ class ClusterClient:
     Attributes:
         wall_clock: compares this host's clock with the cluster's at each heartbeat.
         installed_revision: returns the revision up to which this host's kernel has its rules, for a heartbeat.
+        waited_s: for how long new connections have waited at this edge. The next heartbeat reports and resets it.
     """
 
     def __init__(
@@ -157,6 +158,7 @@ class ClusterClient:
         self._conditions = conditions
         self.wall_clock = EdgeClock()
         self.installed_revision: Callable[[], int | None] = lambda: None
+        self.waited_s = 0.0
         self._announced_ca = ""
         self._bundle: trust.Bundle | None = None
         self._standing = Standing()
@@ -193,10 +195,14 @@ class ClusterClient:
             fields["conditions"] = conditions
         if (installed_revision := self.installed_revision()) is not None:
             fields["installed_revision"] = installed_revision
+        headers = dict(self.wall_clock.headers)
+        if self.waited_s:
+            headers[AGENT_WAIT_MS] = str(round(self.waited_s * 1000))
+            self.waited_s = 0.0
         path, started = f"/api/v1/agents/{name}/heartbeat", time.monotonic()
         announced: Mapping[str, str] = {}
         try:
-            announced = (await self._send("PUT", path, msgspec.json.encode(fields), self.wall_clock.headers)).headers
+            announced = (await self._send("PUT", path, msgspec.json.encode(fields), headers)).headers
         finally:
             self._announced_ca = announced.get(trust.HEADER, "")
             self.wall_clock.compare(announced, time.monotonic() - started, time.time())

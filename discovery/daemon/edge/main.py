@@ -170,6 +170,11 @@ class Edge:
             return None
         return self._own.installer.installed_revision()
 
+    def _report_wait(self, seconds: float) -> None:
+        """Report late connections with a heartbeat, whose connection is open even if no file is free."""
+        self._cluster.waited_s = max(self._cluster.waited_s, seconds)
+        self._agent_loop.wake()
+
     def _address(self) -> str:
         return self._own.agent.address if self._has_address else ""
 
@@ -280,7 +285,12 @@ class Edge:
         await wait_for_event(self._feed_client.synced, limits.STALE_AFTER_S)
         link = Link(self._upstream, self._agent_loop, self._token, self._replica.caught_up)
         await self._frontend.start(
-            self._services, self._checks.allowlist, link=link, xds=self._xds, leave=self._leaving.request
+            self._services,
+            self._checks.allowlist,
+            link=link,
+            xds=self._xds,
+            leave=self._leaving.request,
+            report_wait=self._report_wait,
         )
         if self._feed_client.following:
             await self._agent_loop.wait_decided()

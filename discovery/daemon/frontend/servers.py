@@ -15,7 +15,6 @@ import msgspec
 from discovery.api import app
 from discovery.api.edge.forwarder import Link
 from discovery.api.http import tls
-from discovery.api.http.listeners import OnWait
 from discovery.api.http.request_guard import zone_patterns
 from discovery.api.http.server import Runner, Server
 from discovery.api.join.authority import Authority
@@ -39,6 +38,7 @@ from discovery.cluster.registry.served import ServedRegistry
 from discovery.cluster.store import Store
 from discovery.daemon.frontend import external_urls, memory
 from discovery.daemon.frontend.control import Control, OnSettings
+from discovery.daemon.frontend.late_connections import LateConnections
 from discovery.daemon.frontend.mounted import XdsServer
 from discovery.daemon.frontend.own_host import OwnHost, advertised_hosts, dns_addresses
 from discovery.dns.lookup.resolver import Resolver
@@ -131,7 +131,7 @@ class Frontend:
         replaced_states: ReplacedStates | None = None,
         leave: Callable[[str], Awaitable[None]] | None = None,
         failed_s: Callable[[str], float] = lambda agent: 0.0,
-        on_wait: OnWait = lambda seconds: None,
+        report_wait: Callable[[float], None] = lambda seconds: None,
     ) -> None:
         """Serve HTTP and xDS on the sockets from the supervisor. The arguments go to :mod:`discovery.api.app`."""
         config = self._settings.config
@@ -161,7 +161,9 @@ class Frontend:
         )
         resources.report_low_limit()
         self._server = app.make_app(self._registry, resolver=self._resolver, settings=api_settings, streams=xds)
-        self._server.on_wait = on_wait
+        late_connections = LateConnections(report_wait)
+        self._server.on_wait = late_connections.note_wait
+        self._tasks.spawn("free files", late_connections.watch_files())
         self._own.on_agent = self._set_agent
         if (reloader := self.cert_reloader) is not None:
             self._server.certificate = lambda: CertificateStatus(reloader.expires, reloader.load_error)

@@ -257,7 +257,7 @@ class Node:
             replaced_states=self._backups,
             leave=self._leave,
             failed_s=self._check_reaper.failed_s,
-            on_wait=self._registry.backlog.note_wait,
+            report_wait=self._registry.backlog.report,
         )
 
     async def _leave(self, actor: str) -> None:

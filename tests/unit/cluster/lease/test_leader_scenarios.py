@@ -8,9 +8,11 @@ from discovery.base import limits
 from discovery.base.command import Checkpoint, Deregister, Evict, Grant, Put, SetService, Stage, Switch
 from discovery.base.errors import NotApplied, NotFound, OutcomeUnknown
 from discovery.base.model import Service
+from discovery.base.reserved_keys.agents import liveness_key
 from discovery.cluster.lease import checkpoints, heartbeats
-from discovery.cluster.lease.lessor import STALL_GRACE_S
-from harness.commands import leased
+from discovery.cluster.lease.stalls import STALL_GRACE_S, WAIT_S_MAX
+from harness.commands import leased, registration
+from harness.fakes.container_hosts import container
 
 A = ("default", "web", "a")
 
@@ -571,20 +573,54 @@ def test_disk_that_stalls_again_and_again_keeps_no_dead_instance_forever(node):
     assert not ids(node)
 
 
-@pytest.mark.parametrize(("waited_s", "grace_s"), [(0.5, 0), (1.5, STALL_GRACE_S)])
-def test_late_connections_at_the_leader_delay_an_expiry_only_by_the_grace(node, waited_s, grace_s):
+@pytest.mark.parametrize(("waited_s", "excused_s"), [(1.5, 1.5), (3_600, WAIT_S_MAX)])
+def test_late_connections_at_the_leader_delay_an_expiry_only_by_the_grace(node, waited_s, excused_s):
     node.apply(leased("a", 3_000))
-    for _ in range(round((2.9 + grace_s) * 10)):
-        node.loop.run(node.registry.backlog.note_wait, waited_s)
+    for _ in range(round((2.9 + excused_s + STALL_GRACE_S) * 10)):
+        node.loop.run(node.registry.backlog.report, waited_s)
         node.wait(0.1)
     assert ids(node) == {"a"}
     node.wait(0.3)
     assert not ids(node)
 
 
+def test_heartbeat_within_a_long_grace_ends_it(node):
+    node.apply(leased("a", 3_000))
+    node.wait(2.9)
+    node.loop.run(node.registry.backlog.report, 3)
+    node.wait(0.5)
+    node.finish(node.beat("a"))
+    node.wait(3.1)
+    assert not ids(node)
+
+
+def test_short_wait_does_not_take_away_the_grace_of_a_long_one(node):
+    node.apply(leased("a", 30_000))
+    node.wait(25)
+    node.loop.run(node.registry.backlog.report, 20)
+    node.wait(10)
+    node.loop.run(node.registry.backlog.report, 1)
+    node.wait(19.9)
+    assert ids(node) == {"a"}
+
+
+def test_late_connections_at_an_edge_keep_no_lease_of_another_host(node, follower):
+    for id, agent in {"own": "e1", "other": "e2", "unknown": ""}.items():
+        node.apply(registration(container(id, agent, "10.0.0.1"), ttl_ms=3_000))
+    keys = ["lock", liveness_key("e1"), liveness_key("e2")]
+    for lease, key in enumerate(keys, 101):
+        node.apply(Grant(lease, 3_000))
+        node.apply(Put(key, b"", lease=lease))
+    follower.loop.run(follower.registry.backlog.report, 1.5, "e1")
+    follower.deliver(node)
+    node.wait(4)
+    assert ids(node) == {"own", "unknown"}
+    assert list(filter(node.store.key, keys)) == keys[:2]
+
+
 def test_late_connections_at_a_follower_give_the_grace_too(node, follower):
     node.apply(leased("a", 3_000))
-    follower.loop.run(follower.registry.backlog.note_wait, 1.5)
+    follower.loop.run(follower.registry.backlog.report, 1.5)
     follower.deliver(node)
     node.wait(2.9 + STALL_GRACE_S)
     assert ids(node) == {"a"}
