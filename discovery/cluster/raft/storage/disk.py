@@ -69,7 +69,7 @@ class Disk(Protocol):
 class RealDisk:
     """The :class:`Disk` implementation for a real directory.
 
-    Files that are appended to stay open until :meth:`close`, :meth:`remove` or :meth:`rename`. Content is durable only
+    Files that are appended to stay open until :meth:`close` or :meth:`remove`. Content is durable only
     after :meth:`sync`, and names only after :meth:`sync_dir`. All methods block.
     """
 
@@ -159,12 +159,13 @@ class RealDisk:
 
     def rename(self, old: str, new: str) -> None:
         """Rename atomically, replacing any file named ``new``."""
-        self._close_file(old)
         self._forget(new)
         with self._translate_disk_full(new):
             (self.path / old).rename(self.path / new)
         if old in self._inodes:
             self._inodes[new] = self._inodes.pop(old)
+        if old in self._descriptors:  # the next write to the log must not need a free descriptor
+            self._descriptors[new] = self._descriptors.pop(old)
 
     def remove(self, name: str) -> None:
         """Remove the file."""
