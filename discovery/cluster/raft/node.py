@@ -38,7 +38,7 @@ from discovery.cluster.raft.protocol.types import Machine, RaftSettings, RaftSta
 from discovery.cluster.raft.storage.data_dir import DataDirectory
 from discovery.cluster.raft.storage.held_files import HeldFiles
 from discovery.cluster.raft.storage.keeper import Keeper
-from discovery.cluster.raft.storage.snapshots import SnapshotStore
+from discovery.cluster.raft.storage.prompt_snapshots import PromptSnapshotStore
 from discovery.cluster.raft.storage.wal import Wal
 from discovery.cluster.raft.transport.handshake import SECRET_BYTES_MIN
 from discovery.cluster.raft.transport.pool import Transport
@@ -114,7 +114,7 @@ class Raft:
         )
         if identity.bootstrapped and self._wal.blank:
             raise CorruptData(f"{self._disk.path}: the log of this member is missing")
-        self._snapshots = SnapshotStore(self._disk)
+        self._snapshots = PromptSnapshotStore(self._disk)
         self._files = Keeper(self._directory, self._disk, self._wal, self._snapshots)
         configured = {**config.peers, config.node: config.raft}
         self._members = Membership(

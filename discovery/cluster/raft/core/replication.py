@@ -9,6 +9,7 @@ without waiting for the leader's own log sync. Hazard numbers refer to ``docs/in
 """
 
 from collections import deque
+from collections.abc import Callable
 
 import msgspec
 from pysyncobj.node import Node
@@ -32,8 +33,9 @@ class SnapshotTransfer:
     single chunk probes for the offset to continue from.
     """
 
-    def __init__(self, file: SnapshotFile) -> None:
+    def __init__(self, file: SnapshotFile, read: Callable[[int, int], bytes]) -> None:
         self.file = file
+        self.read = read
         self.acked = 0
         self.offset = 0
         self.probe_sent = False
@@ -235,7 +237,8 @@ class Replication:
     def _send_snapshot(self, node: Node, progress: Progress) -> None:
         transfer = progress.transfer
         if transfer is None:
-            transfer = progress.transfer = SnapshotTransfer(self._latest_snapshot())
+            file = self._latest_snapshot()
+            transfer = progress.transfer = SnapshotTransfer(file, self._snapshots.reader(file))
         if frozen.now - transfer.last_ack_at > _TRANSFER_TIMEOUT_S:
             transfer.rewind(0)
         bytes_max = self._settings.chunk_bytes * self._settings.chunks_in_flight
@@ -246,7 +249,9 @@ class Replication:
     def _send_chunk(self, node: Node, progress: Progress, transfer: SnapshotTransfer) -> bool:
         file = transfer.file
         try:
-            data = file.read(transfer.offset, self._settings.chunk_bytes)
+            data = transfer.read(transfer.offset, self._settings.chunk_bytes)
+        except TimeoutError:  # the disk is slow; a pass follows with the next heartbeat at the latest
+            return False
         except OSError:  # a newer snapshot replaced the file
             progress.transfer = None
             return False

@@ -210,6 +210,9 @@ class SnapshotStore(Protocol):
     def receiver(self, index: int, term: int, size: int, digest: bytes) -> SnapshotReceiver:
         """Start receiving a snapshot file."""
 
+    def reader(self, file: SnapshotFile) -> Callable[[int, int], bytes]:
+        """Return a function like ``file.read`` for one transfer. After a TimeoutError, call it again later."""
+
     def free_bytes(self) -> int:
         """Return the free space that the file system reports."""
 

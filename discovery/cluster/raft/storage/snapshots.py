@@ -17,12 +17,13 @@ import itertools
 import struct
 import zlib
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final
 
 from discovery.base import limits
 from discovery.base.errors import CorruptData, DiskFull
+lazy from discovery.cluster.raft.protocol import types
 lazy from discovery.cluster.raft.storage.disk import Disk
 
 _HEADER: Final = struct.Struct(">4sQQ")
@@ -236,6 +237,10 @@ class SnapshotStore:
     def receiver(self, index: int, term: int, size: int, digest: bytes) -> Receiver:
         """Start receiving a snapshot file of ``size`` bytes whose SHA-256 is ``digest``."""
         return Receiver(self, index, term, size, digest)
+
+    def reader(self, file: types.SnapshotFile) -> Callable[[int, int], bytes]:
+        """Return the function that reads ``file`` for one transfer."""
+        return file.read
 
     def free_bytes(self) -> int:
         """Return the free space on the disk."""

@@ -410,7 +410,7 @@ def test_snapshot_ack_with_a_lower_offset_restarts_the_probe():
     class File:
         size = 1000
 
-    transfer = SnapshotTransfer(File())
+    transfer = SnapshotTransfer(File(), lambda offset, size: b"")
     transfer.on_ack(0)
     transfer.offset = 400
     transfer.on_ack(300)

@@ -1,12 +1,16 @@
 """Snapshot files: a committed one is read back intact or rejected, and an uncommitted one leaves no trace."""
 
+import threading
+
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from discovery.base.errors import CorruptData
 from discovery.cluster.raft.storage.disk import RealDisk
+from discovery.cluster.raft.storage.prompt_snapshots import PromptSnapshotStore
 from discovery.cluster.raft.storage.snapshots import SnapshotStore, file_name
+from harness.waiting import eventually
 
 
 class MemoryDisk:
@@ -172,3 +176,45 @@ def test_reading_a_replaced_snapshot_raises_os_error():
     store.writer(4, 1).commit_sync()
     with pytest.raises(OSError, match="snapshot-"):
         old.read(0, 10)
+
+
+def hanging(function, is_back):
+    def call(*arguments):
+        assert is_back.wait(30)
+        return function(*arguments)
+
+    return call
+
+
+def test_transfer_asks_again_for_a_chunk_that_the_disk_holds_up():
+    disk, is_back = MemoryDisk(), threading.Event()
+    file = write_snapshot(disk)
+    expected = file.read(10, 100)
+    read = PromptSnapshotStore(disk).reader(file)
+    disk.read = hanging(disk.read, is_back)
+    with pytest.raises(TimeoutError):
+        read(10, 100)
+    is_back.set()
+    assert eventually(lambda: read(10, 100)) == expected
+
+
+def test_transfer_learns_that_its_file_is_gone():
+    disk = MemoryDisk()
+    read = PromptSnapshotStore(disk).reader(write_snapshot(disk))
+    disk.files.clear()
+
+    def is_gone():
+        with pytest.raises((FileNotFoundError, TimeoutError)) as error:
+            read(0, 100)
+        return error.type is FileNotFoundError
+
+    eventually(is_gone)
+
+
+def test_disk_that_hangs_has_no_free_space_until_it_is_back():
+    disk, is_back = MemoryDisk(), threading.Event()
+    disk.free_bytes = hanging(lambda: 500, is_back)
+    store = PromptSnapshotStore(disk)
+    assert store.free_bytes() == 0
+    is_back.set()
+    assert eventually(store.free_bytes) == 500
