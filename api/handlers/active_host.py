@@ -27,16 +27,21 @@ class Move(NamedTuple):
         revision: that of the settings that were checked. It must guard the write.
         fencing: the hosts that lose the calls, and must report that their kernel has that change.
         is_change: false if it repeats the stored value.
+        needs_date: a host may yet bring back what a rebuild has lost. Only a handover holds that off until the
+            choice is dated, so this takes two steps even without fencing hosts.
     """
 
     before: str | None
     revision: int
     fencing: tuple[str, ...] = ()
     is_change: bool = True
+    needs_date: bool = False
 
     def first_step(self, host: str | None) -> str | None:
         """Return the ``active_host`` to write in order to reach this one."""
-        return str(Handover(self.before, host, self.fencing)) if host and self.fencing else host
+        if host and (self.fencing or self.needs_date):
+            return str(Handover(self.before, host, self.fencing))
+        return host
 
 
 async def check_change(call: Call, spec: Service, if_revision: int | None) -> Move | None:
@@ -60,7 +65,9 @@ async def check_change(call: Call, spec: Service, if_revision: int | None) -> Mo
         _keep_standby_inactive(call, spec)
     if spec.active_host in (REPLICATED, move.before):
         return move
-    return move._replace(fencing=await require_contact(call, spec, _losing_hosts(call, spec, move.before)))
+    fencing = await require_contact(call, spec, _losing_hosts(call, spec, move.before))
+    needs_date = call.store.restored and call.registry.level >= feature_levels.HANDOVERS
+    return move._replace(fencing=fencing, needs_date=needs_date)
 
 
 def move_from(record: ServiceRecord | None) -> Move:
@@ -119,12 +126,27 @@ async def require_contact(call: Call, spec: Service, hosts: Collection[str]) -> 
             # One that says that it has no rules is refused without a pause in calls. If it recovers, it must report.
             in_order = [host for host in reporting if not _has_no_rules(lags.get(host, Lag()))]
         silent = await silent_hosts([host for host in with_agent if host not in in_order], read_lags)
+        if silent:
+            _refuse_trouble(spec, silent, await read_lags())
     if silent:
         raise Conflict(
             f"{brief(silent)} cannot be reached, so the neighbors of {spec.name}.{spec.namespace} there can call it "
             "until that host hears of the change. Make sure that it is down, and repeat this with --force"
         )
     return tuple(reporting)
+
+
+def _refuse_trouble(spec: Service, hosts: Collection[str], lags: Mapping[str, Lag]) -> None:
+    """Raise Conflict for hosts that are in contact but cannot change their rules. Their copies may well be running."""
+    troubled = [
+        host for host in hosts if _is_in_contact(lags.get(host, Lag()), SILENT_S_MAX) and _has_no_rules(lags[host])
+    ]
+    if troubled:
+        raise Conflict(
+            f"{brief(troubled)} reports a problem with its container network, so the neighbors of "
+            f"{spec.name}.{spec.namespace} there might keep calling it. Correct what `discovery status` reports there "
+            "and repeat this, or make sure that the copy is down and add --force"
+        )
 
 
 def _must_report(call: Call, host: str, lag: Lag) -> bool:
@@ -167,9 +189,13 @@ async def silent_hosts(hosts: list[str], read_lags: Callable[[], Awaitable[Mappi
 
 def _has_followed(lag: Lag, within_s: float) -> bool:
     """Return whether a host has been in contact within this time, and could then change its rules."""
+    return _is_in_contact(lag, within_s) and not _has_no_rules(lag)
+
+
+def _is_in_contact(lag: Lag, within_s: float) -> bool:
     if lag.revisions is None or lag.contact_ms is None:
         return False
-    return lag.contact_ms <= 1000 * within_s and not _has_no_rules(lag)
+    return lag.contact_ms <= 1000 * within_s
 
 
 def _has_no_rules(lag: Lag) -> bool:

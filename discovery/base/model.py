@@ -398,7 +398,7 @@ class Handover(msgspec.Struct, frozen=True):
 
     Args:
         former: the ``active_host`` that comes back if the promotion is undone.
-        fencing: the hosts that must report the first step as installed.
+        fencing: the hosts that must report the first step as installed. There may be none.
     """
 
     former: str | None
@@ -412,7 +412,8 @@ class Handover(msgspec.Struct, frozen=True):
         if not separator:
             return None
         successor, has_list, fencing = rest.partition(":")
-        return cls(former or None, successor, tuple(fencing.split(",")) if has_list else (former,))
+        hosts = fencing.split(",") if fencing else []
+        return cls(former or None, successor, tuple(hosts) if has_list else (former,))
 
     def __str__(self) -> str:
         text = f"{self.former or ''}>{self.successor}"

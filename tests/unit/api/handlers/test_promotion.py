@@ -1,6 +1,7 @@
 """A service's new host gets calls only after the former one has reported the first step as installed."""
 
 import asyncio
+import contextlib
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -10,9 +11,9 @@ from msgspec.structs import replace
 from discovery.base import feature_levels
 from discovery.base.command import SetService
 from discovery.base.conditions import Condition
-from discovery.base.errors import Unavailable
+from discovery.base.errors import NotApplied, PreconditionFailed, Unavailable
 from discovery.base.model import Service
-from discovery.cluster.registry import handovers
+from discovery.cluster.registry import handovers, remembered_hosts
 from discovery.cluster.registry.agent_contacts import Lag
 from discovery.cluster.registry.agent_directory import AgentDirectory
 from harness.api.registry import MemoryRegistry
@@ -104,6 +105,46 @@ async def test_host_whose_trouble_with_its_rules_has_just_ended_must_report_too(
 
     assert (await fleet.promote("h2")).status == 409
     assert fleet.active_host == "h1"
+
+
+async def test_refusal_names_the_trouble_of_a_host_that_is_in_contact(fleet, monkeypatch):
+    monkeypatch.setattr("discovery.api.handlers.active_host.SILENT_S_MAX", 0)
+    fleet.store("h1")
+
+    async def lags():
+        return {"h1": Lag(0, 0, (), (Condition("overlay", "cannot change its rules", "free processes"),), 1)}
+
+    fleet.registry.agents.lags = lags
+    response = await fleet.promote("h2")
+
+    assert response.status == 409
+    assert "h1 reports a problem with its container network" in response.json["detail"]
+    assert "cannot be reached" not in response.json["detail"]
+
+
+@pytest.mark.parametrize("before", ["h1", None])
+@pytest.mark.parametrize("query", ["", "?force=true"])
+async def test_memory_that_arrives_during_a_promotion_after_a_rebuild_does_not_replace_it(
+    fleet, monkeypatch, before, query
+):
+    fleet.store(before)
+    fleet.old = {"h1", "h3"}
+    store, write = fleet.registry.store, fleet.registry.write
+    monkeypatch.setattr(store._tables, "base", store.revision)
+
+    async def write_and_remember(command, **options):
+        result = await write(command, **options)
+        with contextlib.suppress(NotApplied, PreconditionFailed):
+            for each in remembered_hosts.put_back(
+                store, feature_levels.LEVEL, "default", {"web": "h3"}, store.base - 1
+            ):
+                await write(each, actor="h3")
+        return result
+
+    monkeypatch.setattr(fleet.registry, "write", write_and_remember)
+
+    assert (await fleet.promote("h2", query)).status == 200
+    assert fleet.active_host == "h2"
 
 
 @pytest.mark.parametrize("before", ["*", None])
