@@ -5,6 +5,7 @@ This module does without asyncio, because the supervisor and the DNS workers imp
 
 import contextlib
 import errno
+import os
 import signal
 import sys
 import threading
@@ -56,6 +57,10 @@ class DiskThread:
 
     def __init__(self, name: str) -> None:
         self._name = name
+        self._reset()
+
+    def _reset(self) -> None:
+        self._pid = os.getpid()
         self._changed = threading.Condition()
         self._next: _Job | None = None
         self._last: _Job | None = None
@@ -69,6 +74,8 @@ class DiskThread:
         Raises:
             TimeoutError: it has not finished yet. This is an OSError.
         """
+        if self._pid != os.getpid():  # a client has forked, and the thread has stayed with its parent
+            self._reset()
         is_busy = self._last is not None and not self._last.done.is_set()
         if not (job := self._submit(action)).done.wait(0 if is_busy else wait_s):
             raise no_response()

@@ -2,8 +2,8 @@
 
 import asyncio
 import contextlib
+import threading
 from collections.abc import Callable
-from functools import partial
 from typing import Final
 
 from discovery.base.conditions import Condition, unsaved
@@ -30,6 +30,7 @@ class SavedCopy[T]:
         self._file = file
         self._what = what
         self._is_due = asyncio.Event()
+        self._writing = threading.Lock()  # a canceled save may still be running beside the last one
 
     def set(self, value: T) -> None:
         """Replace the record."""
@@ -45,7 +46,7 @@ class SavedCopy[T]:
                 await self._is_due.wait()
                 self._is_due.clear()
                 try:
-                    await asyncio.to_thread(self._file.save, self.value, durable=durable)
+                    await asyncio.to_thread(self._save, durable)
                     self.conditions = ()
                 except OSError as error:
                     self.conditions = (unsaved(self._what, error),)
@@ -56,10 +57,13 @@ class SavedCopy[T]:
                     self.on_saved()
                 await asyncio.sleep(pause_s)
         finally:
-            if self._is_due.is_set():
-                save = partial(self._file.save, self.value, durable=durable)
+            if not self.is_saved:  # the cancellation also drops a save that still waits for its thread
                 with contextlib.suppress(OSError):  # the loop waits for this thread before it closes
-                    await asyncio.shield(asyncio.get_running_loop().run_in_executor(None, save))
+                    await asyncio.shield(asyncio.get_running_loop().run_in_executor(None, self._save, durable))
+
+    def _save(self, durable: bool) -> None:
+        with self._writing:
+            self._file.save(self.value, durable=durable)
 
 
 class PromptSaver[T]:

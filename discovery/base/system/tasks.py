@@ -62,6 +62,11 @@ class BackgroundTasks:
         for task in list(self._tasks):
             task.cancel()
 
+    async def wait(self) -> None:
+        """Wait until the present tasks have ended. A canceled one may still have to save something."""
+        if self._tasks:
+            await asyncio.wait(list(self._tasks))
+
     def _done(self, task: asyncio.Task[None]) -> None:
         self._tasks.pop(task, None)
         if not task.cancelled() and (error := task.exception()) is not None:

@@ -208,6 +208,7 @@ class Tracker:
         async with self._client, contextlib.AsyncExitStack() as stack:
             for watcher in self._watchers:
                 stack.callback(watcher.close)
+            stack.push_async_callback(self._tasks.wait)
             stack.callback(self._tasks.close)
             if self._settings.listen:
                 await self._listen(self._settings.listen, stack)

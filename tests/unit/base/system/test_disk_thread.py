@@ -1,7 +1,9 @@
 """A disk that hangs holds up neither a loop without asyncio, nor the owner of a record."""
 
 import asyncio
+import os
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
@@ -10,7 +12,7 @@ import pytest
 from discovery.base.system import atomic_file, disk_thread, saved_copy
 from discovery.base.system.disk_thread import DiskThread
 from discovery.base.system.state_file import StateFile
-from harness.waiting import eventually
+from harness.waiting import eventually, until
 
 
 def test_caller_gets_the_error_of_its_action(tmp_path: Path) -> None:
@@ -45,3 +47,54 @@ async def test_record_counts_as_unsaved_while_a_write_hangs(monkeypatch: pytest.
             await saver.save(value)
     is_back.set()
     await asyncio.sleep(0)
+
+
+def test_forked_child_starts_a_thread_of_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
+    disk = DiskThread("test")
+    disk.run(int, 30)
+    parent_thread = threading.Event()
+    with pytest.raises(TimeoutError):
+        disk.run(parent_thread.wait, 0.01)
+    monkeypatch.setattr(os, "getpid", lambda: -1)
+    try:
+        disk.run(int, 30)
+    finally:
+        parent_thread.set()
+
+
+async def test_last_save_is_made_although_its_thread_had_not_started(tmp_path: Path) -> None:
+    loop, is_free = asyncio.get_running_loop(), threading.Event()
+    loop.set_default_executor(ThreadPoolExecutor(1))
+    busy = loop.run_in_executor(None, is_free.wait, 30)
+    copy = saved_copy.SavedCopy(StateFile(tmp_path / "record", 0), "")
+    copy.set(1)
+    saving = asyncio.create_task(copy.run())
+    await asyncio.sleep(0)
+    saving.cancel()
+    await asyncio.sleep(0)
+    is_free.set()
+    await asyncio.wait([saving, busy])
+    assert StateFile(tmp_path / "record", 0).value == 1
+
+
+async def test_slow_save_does_not_overwrite_the_last_one(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    write, is_back, written = atomic_file.write, threading.Event(), list[bytes]()
+
+    def slow_at_first(path: Path, content: bytes, mode: int, *, durable: bool) -> None:
+        written.append(content)
+        if content == b"1":
+            is_back.wait(30)
+        write(path, content, mode, durable=durable)
+
+    monkeypatch.setattr(atomic_file, "write", slow_at_first)
+    copy = saved_copy.SavedCopy(StateFile(tmp_path / "record", 0), "")
+    copy.set(1)
+    saving = asyncio.create_task(copy.run())
+    await until(lambda: written)
+    copy.set(2)
+    saving.cancel()
+    await asyncio.wait([saving], timeout=0.05)
+    is_back.set()
+    await asyncio.wait([saving])
+    await asyncio.get_running_loop().shutdown_default_executor()
+    assert StateFile(tmp_path / "record", 0).value == 2

@@ -6,6 +6,7 @@ import os
 import signal
 import socket
 import threading
+import time
 from functools import partial
 from ipaddress import IPv4Network
 from types import SimpleNamespace
@@ -35,7 +36,7 @@ from discovery.containers.network.model import ledger
 from discovery.containers.network.model.calls import Call
 from discovery.containers.network.model.fence import Fence
 from discovery.containers.network.model.host import HostState, Link
-from discovery.containers.network.process import engines, fences, main, stand_in
+from discovery.containers.network.process import calls, engines, fences, main, stand_in
 from discovery.containers.tracker import main as tracker
 from harness.containers.samples import ID, inspection
 from harness.fakes.container_daemon import FakeDaemon
@@ -254,6 +255,7 @@ async def test_milestone_is_reported_only_with_all_its_rules(running, monkeypatc
     running.set_hosts(OWN)
     running.daemon.link.send(milestone)
     await until(lambda: running.overlay._milestone == milestone)
+    await until(lambda: roles.is_saved and running.overlay._fences.saved.is_saved)
     await running.full_round()
 
     assert (running.overlay._installed == milestone) == (not obstacle)
@@ -325,6 +327,22 @@ async def test_counts_have_names_and_outlast_the_process_but_not_a_boot(running,
     monkeypatch.setattr(main, "boot_id", lambda: "another")
     running.start()
     await until(lambda: counts() == [])
+
+
+async def test_process_ends_only_after_a_slow_save_of_its_counts(running, monkeypatch):
+    save = StateFile.save
+
+    def slow_save(file, value, **options):
+        time.sleep(0.1 if file.path.name == calls.FILE else 0)
+        save(file, value, **options)
+
+    await until(lambda: list(running.daemon.registry.store.all_instances()))
+    monkeypatch.setattr(StateFile, "save", slow_save)
+    running.kernel.new_calls.append(({Call("172.17.0.2", ADDRESS, "80/tcp"): 3}, {}))
+    await until(lambda: running.daemon.received.get(HostCalls, HostCalls()).tallies)
+    await running.end()
+
+    assert StateFile(running.directory / calls.FILE, calls.Saved()).value.totals.tallies
 
 
 async def test_other_host_answers_the_queries_only_while_the_daemon_does_not(host, monkeypatch):
