@@ -159,7 +159,7 @@ class AsyncClient:
         self._connect_timeout_s = connect_timeout_s
         self._servers = to_list(servers)
         self.token = token
-        self._token_file = token_file
+        self._token_file = client_tls.TokenFile(token_file, token) if token_file and isinstance(token, str) else None
         self._tls_context = tls_context
         self._session: aiohttp.ClientSession | None = None
         self._sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
@@ -238,7 +238,7 @@ class AsyncClient:
     def _read_token(self) -> str:
         assert isinstance(self.token, str)
         if self._token_file:
-            self.token = client_tls.read_token(self._token_file, self.token)
+            self.token = self._token_file()
         return self.token
 
     def _name(self, url: str) -> str:

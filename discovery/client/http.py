@@ -191,6 +191,7 @@ class Client:
         token_file: a token file that is read for every request, so that the token can be rotated.
         tls_context: returns the TLS context for each new HTTPS connection.
         only: the one server of the list to use, or empty.
+        current_token: replaces the reading of ``token_file``.
 
     Raises:
         InvalidServer: a server URL is invalid.
@@ -202,6 +203,7 @@ class Client:
     token_file: Path | None = None
     tls_context: ContextFactory = client_tls.context
     only: str = ""
+    current_token: Callable[[], str] | None = None
     server_list: ServerList = field(init=False)
     _connections: dict[str, Connection] = field(init=False, default_factory=dict)
     _aborted: bool = field(init=False, default=False)
@@ -272,7 +274,9 @@ class Client:
 
     def _read_token(self) -> str:
         assert isinstance(self.token, str)
-        if self.token_file is not None:
+        if self.current_token is not None:
+            self.token = self.current_token()
+        elif self.token_file is not None:
             self.token = client_tls.read_token(self.token_file, self.token)
         return self.token
 

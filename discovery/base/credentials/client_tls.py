@@ -6,11 +6,12 @@
 
 import contextlib
 import functools
+import math
 import os
 import socket
 import ssl
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Self
 
@@ -43,6 +44,34 @@ def tls_option(environ: Mapping[str, str]) -> str:
     if environ.get(CA_VARIABLE):
         return f"--ca-file or {CA_VARIABLE}"
     return CERT_VARIABLE if environ.get(CERT_VARIABLE) else ""
+
+
+class TokenFile:
+    """A token that follows its file, for a loop that must not wait for the disk.
+
+    Args:
+        path: empty for none.
+        token: the one that the caller has read at its start. Without one, the file is read at once.
+        interval_s: the least time between two reads.
+    """
+
+    def __init__(self, path: str | Path, token: str = "", interval_s: float = 0.0) -> None:
+        self._path = path
+        self._token = read_token(path, "") if path and not token else token
+        self._interval_s = interval_s
+        self._read_at = -math.inf
+        self._disk = DiskThread("token")
+
+    def __call__(self) -> str:
+        """Return the token, or an empty string if there is none."""
+        if self._path and time.monotonic() - self._read_at >= self._interval_s:
+            self._read_at = time.monotonic()
+            with contextlib.suppress(TimeoutError):  # the last token stays in use
+                self._disk.run(self._read)
+        return self._token
+
+    def _read(self) -> None:
+        self._token = read_token(self._path, self._token)
 
 
 def verifying_context(*, cafile: user_files.UserPath | None = None, cadata: str | None = None) -> ssl.SSLContext:
@@ -176,15 +205,20 @@ class ReloadingContext(ssl.SSLContext):
             self.refresh()
         return self._loaded[1]
 
+    def promptly(self) -> ssl.SSLContext:
+        """Like :meth:`current`, for a loop: read the files in a thread, and keep the last context if the disk hangs."""
+        with contextlib.suppress(OSError):
+            self._disk.run(self.refresh)
+        return self._loaded[1]
+
     def recent(self) -> ssl.SSLContext:
-        """Like :meth:`current`, for an event loop: read the files at most once a second, and in a thread.
+        """Like :meth:`promptly`, but read the files at most once a second.
 
         aiohttp pools connections by context. With this one, it reuses none that a dropped CA has authenticated.
         """
         if (now := time.monotonic()) - self._checked_at >= _RECHECK_S:
             self._checked_at = now
-            with contextlib.suppress(OSError):  # also if the disk hangs
-                self._disk.run(self.refresh)
+            return self.promptly()
         return self._loaded[1]
 
     def wrap_socket(self, *args: Any, **kwargs: Any) -> ssl.SSLSocket:
@@ -193,11 +227,17 @@ class ReloadingContext(ssl.SSLContext):
 
     def wrap_bio(self, *args: Any, **kwargs: Any) -> ssl.SSLObject:
         """Start a connection of an event loop."""
-        return self.current().wrap_bio(*args, **kwargs)
+        return self.promptly().wrap_bio(*args, **kwargs)
 
 
 context_of: Final = functools.lru_cache(_CONTEXTS_MAX)(ReloadingContext)
 """Return the process's context for some :class:`PemFiles`. Raises OSError if they have never been valid."""
+
+
+def promptly(factory: Callable[[], ssl.SSLContext]) -> ssl.SSLContext:
+    """Return a factory's context for one new blocking connection, without waiting for a disk that hangs."""
+    made = factory()
+    return made.promptly() if isinstance(made, ReloadingContext) else made
 
 
 def context(ca_file: user_files.UserPath | None = None) -> ReloadingContext:

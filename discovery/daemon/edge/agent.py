@@ -25,14 +25,12 @@ from discovery.api.request.context import AGENT_HELD, AGENT_LOCK, AGENT_RENEWAL,
 from discovery.base.access import trust
 from discovery.base.command import PortState
 from discovery.base.conditions import Condition
-from discovery.base.credentials import client_tls
 from discovery.base.errors import Conflict, InvalidInput, NotApplied, RegistryError
 from discovery.base.model import is_host_name
 from discovery.base.reserved_keys import catalog_records, core_keys
 from discovery.base.reserved_keys.agents import TTL_MS, AgentInfo, Registration
 from discovery.base.retry.server_list import ServerList
 from discovery.base.system import host
-from discovery.base.system.disk_thread import DiskThread
 from discovery.base.traffic import calls
 from discovery.cluster.registry.clocks import EdgeClock
 from discovery.daemon.edge.replica import Replica
@@ -45,7 +43,6 @@ ADDRESS_INTERVAL_S: Final = 30.0
 ADDRESS_RETRY_S: Final = 0.5
 NODE_WAIT_S: Final = 1.5
 NODE_POLL_S: Final = 0.05
-TOKEN_TTL_S: Final = 1.0
 COPY_AFTER_S: Final = 2 * TTL_MS / 1000  # no lease of a stopped predecessor lasts this long
 COPY_WAIT_S: Final = 180.0  # the time that a copy leaves its failed original to reboot or reconnect
 
@@ -83,28 +80,6 @@ def route_address(urls: Sequence[str]) -> str | None:
             return source
         loopback = loopback or source
     return loopback
-
-
-class TokenFile:
-    """The edge's own token. A new one in the file takes effect within a second."""
-
-    def __init__(self, path: str, clock: Callable[[], float]) -> None:
-        self._path = path
-        self._clock = clock
-        self._token = client_tls.read_token(path, "") if path else ""
-        self._read_at = -math.inf
-        self._disk = DiskThread("token")
-
-    def __call__(self) -> str:
-        """Return the token, or an empty string if there is none."""
-        if self._path and self._clock() - self._read_at >= TOKEN_TTL_S:
-            self._read_at = self._clock()
-            with contextlib.suppress(TimeoutError):  # the last token stays in use
-                self._disk.run(self._read)
-        return self._token
-
-    def _read(self) -> None:
-        self._token = client_tls.read_token(self._path, self._token)
 
 
 class Standing:

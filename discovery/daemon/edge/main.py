@@ -24,6 +24,7 @@ import msgspec
 from discovery.api.edge.forwarder import Link
 from discovery.api.edge.upstream import Upstream
 from discovery.base import feature_levels, limits
+from discovery.base.credentials.client_tls import TokenFile
 from discovery.base.errors import ConfigError, NotApplied
 from discovery.base.reserved_keys.agents import AgentInfo
 from discovery.base.system import syscalls
@@ -60,6 +61,7 @@ SAVE_INTERVAL_S_MAX: Final = 300.0  # a save that a frozen disk has held up says
 SAVE_TIME_FRACTION: Final = 0.01  # saving may take at most this share of the time
 FRESHNESS_INTERVAL_S: Final = 0.5
 CHANGE_POLL_S: Final = 0.2
+TOKEN_TTL_S: Final = 1.0
 
 
 class Edge:
@@ -94,7 +96,7 @@ class Edge:
         self._state_file.load_members(feed.servers, config.edge.accept_history)
         self._upstream = Upstream(feed.followed_first, feed.servers)
         feed.on_follow = self._upstream.leave_others
-        self._token = agent.TokenFile(config.edge.token_file, time.monotonic)
+        self._token = TokenFile(config.edge.token_file, interval_s=TOKEN_TTL_S)
         self._cluster = agent.ClusterClient(
             feed.servers, feed.related, self._token, lambda: replica.store.revision, lambda: conditions_of(replica)
         )

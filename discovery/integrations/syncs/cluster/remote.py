@@ -5,6 +5,7 @@ that lags. Reading needs only ``read:NAMESPACE``.
 """
 
 import contextlib
+import functools
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -77,8 +78,10 @@ class Remote:
         is_source: bool = False,
     ) -> None:
         self.servers: Final = to_list(urls, learns=True)
-        self._token, self._token_file = token, token_file
-        self._tls_context = tls_context
+        self._token = token
+        # A disk that hangs must not hold up the requests that renew the sync's leases.
+        self._token_file = client_tls.TokenFile(token_file, token) if token_file and isinstance(token, str) else None
+        self._tls_context = functools.partial(client_tls.promptly, tls_context)
         self.verify: Callable[[Identity], object] = lambda _: None
         self.verified: Identity | None = None
         self._is_source = is_source
@@ -92,9 +95,16 @@ class Remote:
 
     def client(self, url: str, timeout_s: float = TIMEOUT_S) -> Client:
         """Return a new client of one server."""
-        if self._token_file is not None and isinstance(self._token, str):
-            self._token = client_tls.read_token(self._token_file, self._token)
-        return Client(self.servers, self._token, timeout_s, self._token_file, self._tls_context, only=url)
+        if self._token_file is not None:
+            self._token = self._token_file()
+        return Client(
+            self.servers,
+            self._token,
+            timeout_s,
+            tls_context=self._tls_context,
+            only=url,
+            current_token=self._token_file,
+        )
 
     def send(self, client: Client, target: str, read_body: BodyReader | None = None) -> Response:
         """Send a GET request and return the response, whatever its status. Raises SourceUnavailable."""

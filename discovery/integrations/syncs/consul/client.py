@@ -80,14 +80,7 @@ def token_source(file: Path | str | None) -> Callable[[], str]:
     token = user_files.read_token(path) if path else os.environ.get(TOKEN_VARIABLE, "").strip()
     if not (token.isascii() and token.isprintable()):  # the HTTP library would quote it in an error
         raise RequestFailed(f"{TOKEN_VARIABLE} must contain one token and nothing else")
-
-    def current() -> str:
-        nonlocal token
-        if path:
-            token = client_tls.read_token(path, token)
-        return token
-
-    return current
+    return client_tls.TokenFile(path or "", token)
 
 
 class ConsulClient:

@@ -6,6 +6,7 @@ import functools
 import math
 import socket
 import ssl
+import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -14,11 +15,13 @@ import pytest
 from click.testing import CliRunner
 
 from discovery.base.credentials import client_tls
+from discovery.base.system import user_files
 from discovery.cli.root import group
 from discovery.client import AsyncClient, Client, async_http, http, operations, profile
 from discovery.cluster.feed.server import FeedHub
 from discovery.daemon.edge.feed_client import FeedClient
 from discovery.daemon.edge.replica import Replica
+from discovery.integrations.syncs.cluster.remote import Remote
 from discovery.security import ca
 from harness.checkers.client_files import ClientFiles, server_of
 from harness.cluster.certificates import Authority
@@ -137,3 +140,41 @@ def test_unusable_client_certificate_is_explained(tmp_path, content):
 
     with pytest.raises(OSError, match=r"client\.pem: must be a certificate in PEM format, with its private key in "):
         client_tls.PemFiles(cert=certificate).load()
+
+
+@pytest.fixture
+def disk_is_back(monkeypatch: pytest.MonkeyPatch) -> Iterator[threading.Event]:
+    """Let each read of a file hang while the event is clear."""
+    is_back, read_bytes = threading.Event(), user_files.read_bytes
+
+    def read(*arguments, **options):
+        assert is_back.wait(5), "the caller has waited for the disk"
+        return read_bytes(*arguments, **options)
+
+    monkeypatch.setattr(user_files, "read_bytes", read)
+    is_back.set()
+    yield is_back
+    is_back.set()
+
+
+async def test_asyncio_client_keeps_its_token_while_the_disk_hangs(tmp_path, disk_is_back) -> None:
+    (tmp_path / "token").write_text("new")
+    client = async_http.AsyncClient(["http://127.0.0.1:1"], "old", str(tmp_path / "token"))
+    disk_is_back.clear()
+    assert client._read_token() == "old"
+    disk_is_back.set()
+    await until(lambda: client._read_token() == "new")
+
+
+def test_sync_keeps_its_token_while_the_disk_hangs(tmp_path, disk_is_back) -> None:
+    (tmp_path / "token").write_text("new")
+    remote = Remote(["http://127.0.0.1:1"], "old", tmp_path / "token")
+    disk_is_back.clear()
+    assert remote.client("http://127.0.0.1:1")._read_token() == "old"
+
+
+def test_loop_starts_a_connection_while_the_disk_of_its_ca_file_hangs(disk_is_back) -> None:
+    context = client_tls.ReloadingContext(client_tls.PemFiles())
+    context._files = client_tls.PemFiles(cert="client.pem")
+    disk_is_back.clear()
+    assert context.wrap_bio(ssl.MemoryBIO(), ssl.MemoryBIO(), server_hostname="localhost")

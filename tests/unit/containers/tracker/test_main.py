@@ -202,7 +202,7 @@ def test_options_become_settings_and_token_stays_in_its_file(tmp_path: Path, sta
     settings, client, _ = started.tracker.call_args.args
     assert settings.host == "h"
     assert client.token == ""
-    assert client._token_file == str(token)
+    assert client._token_file._path == str(token)
     assert started.log.call_args.args == ("json", "error")
 
 
