@@ -97,6 +97,17 @@ def test_secrets_move_with_their_check(site: SecuredCluster, other: EdgeHost, se
     assert service.refused == []
 
 
+def test_edge_restores_its_checks_with_their_secrets_after_a_restore(site, other, service) -> None:
+    backup = site.node.request("GET", "snapshot").body
+    service.register(site.edge, "restored")
+    service.wait_passing(site.node, "restored")
+    response = site.node.request("PUT", "snapshot?force=true", backup)
+    assert response.status == 200, response.body
+    service.wait_passing(site.node, "restored")
+    service.wait_probes()
+    assert service.refused == []
+
+
 def test_edge_in_a_chain_gets_its_secrets_past_the_edge_that_it_follows(site, other, service, tmp_path) -> None:
     token = tmp_path / "token"
     token.write_text(site.node.create_token("edges", "read", "register:system/agents"))

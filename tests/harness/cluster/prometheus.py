@@ -5,6 +5,7 @@ import json
 import re
 import shutil
 import subprocess
+import urllib.error
 import urllib.parse
 import urllib.request
 from collections.abc import Iterator, Sequence
@@ -27,8 +28,13 @@ class Prometheus:
         self._url = f"http://{address}/api/v1/query?query="
 
     def query(self, expression: str) -> list[dict[str, Any]]:
-        with urllib.request.urlopen(self._url + urllib.parse.quote(expression), timeout=30) as response:  # noqa: S310
-            return list(json.load(response)["data"]["result"])
+        url = self._url + urllib.parse.quote(expression)
+        try:
+            with urllib.request.urlopen(url, timeout=30) as response:  # noqa: S310
+                return list(json.load(response)["data"]["result"])
+        except urllib.error.HTTPError as error:  # 503 while it starts
+            error.close()
+            raise
 
     def firing(self, template: str = "{}") -> list[str]:
         """Return the name and the subject of each alert that fires. ``template`` can look into the past."""
@@ -37,10 +43,14 @@ class Prometheus:
 
 
 @contextlib.contextmanager
-def scraping(folder: Path, targets: Sequence[str], token: str, ca: str) -> Iterator[Prometheus]:
-    """Run Prometheus during the block, which starts once it has scraped every target."""
+def scraping(
+    folder: Path, targets: Sequence[str], token: str, ca: str, more_jobs: Sequence[dict[str, Any]] = ()
+) -> Iterator[Prometheus]:
+    """Run Prometheus during the block, which starts once it has scraped every target of the manual's job."""
     [block] = Page("operations.md").blocks("Alerts and dashboard", "yaml")
-    (folder / "prometheus.yml").write_text(re.sub("targets: .*", f"targets: {json.dumps(targets)}", block.text))
+    lines = [re.sub("targets: .*", f"targets: {json.dumps(targets)}", block.text)]
+    lines += [f"  - {json.dumps(job)}" for job in more_jobs]
+    (folder / "prometheus.yml").write_text("\n".join(lines))
     (folder / "prometheus.token").write_text(token)
     (folder / "ca.pem").write_text(ca)
     shutil.copy(ROOT / "deploy/prometheus/alerts.yml", folder)
@@ -49,7 +59,8 @@ def scraping(folder: Path, targets: Sequence[str], token: str, ca: str) -> Itera
     with subprocess.Popen([require_tool("prometheus", "prometheus"), *flags], cwd=folder) as process:  # noqa: S603
         try:
             server = Prometheus(address)
-            eventually(lambda: len(server.query("discovery_build_info")) == len(targets), 60, "the first scrapes")
+            versions = 'discovery_build_info{job="discovery"}'
+            eventually(lambda: len(server.query(versions)) == len(targets), 60, "the first scrapes")
             yield server
         finally:
             process.kill()
