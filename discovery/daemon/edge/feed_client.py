@@ -309,7 +309,7 @@ class FeedClient:
         the edge's token, the response does not say, so the edge sends a request without one.
         """
         headers = feed_response.headers
-        if (stated := headers.get(edge_frames.ANONYMOUS_HEADER)) in acl.ANONYMOUS:
+        if (stated := headers.get(edge_frames.ANONYMOUS_HEADER, "")) in acl.ANONYMOUS:
             return stated
         if (is_required := headers.get(edge_frames.TOKEN_REQUIRED_HEADER)) is not None:
             return "operate" if is_required == "false" else "none"
