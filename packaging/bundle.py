@@ -40,8 +40,8 @@ COMPILER_OPTIONS = ("-O2", "-Wall", "-D_FORTIFY_SOURCE=2", "-fstack-protector-st
 UNUSED = shutil.ignore_patterns(
     *("__pycache__", "site-packages", "config-3*", "test", "idlelib", "ensurepip", "venv", "pydoc_data", "_pyrepl"),
     *("tkinter", "turtle*", "curses", "sqlite3", "dbm", "profiling", "cProfile.py", "*.orig"),
-    *(f"{name}*.so" for name in ("_tkinter", "_curses", "readline", "_sqlite3", "_dbm", "_uuid", "_bz2", "_lzma")),
-    *(f"{name}*.so" for name in ("_zstd", "_lsprof", "_remote_debugging", "_test", "_ctypes_test", "xx", "_xx")),
+    *(f"{name}*.so" for name in ("_tkinter", "_curses", "readline", "_sqlite3", "_dbm", "_uuid")),
+    *(f"{name}*.so" for name in ("_lsprof", "_remote_debugging", "_test", "_ctypes_test", "xx", "_xx")),
 )
 SOURCES = shutil.ignore_patterns("bin", "share", "*.c", "*.h", "*.pyx", "*.pxd", "*.pxi", "*.pyi", "direct_url.json")
 COMPLETIONS = {

@@ -38,8 +38,7 @@ from discovery.base.errors import (
 from discovery.cluster.lease.ids import new_lease_id
 from discovery.cluster.registry import restored_tokens
 from discovery.cluster.store import Snapshot, Store
-from discovery.cluster.store.snapshot import backup
-from discovery.cluster.store.tables import lineage
+from discovery.cluster.store.snapshot import backup, wrappers
 
 logger: Final = logging.getLogger(__name__)
 
@@ -123,7 +122,7 @@ async def _open_replaced(call: Call, history: str) -> BinaryIO:
     await call.registry.barrier()
     if history == call.store.history:
         raise Conflict(f"there is nothing to undo: the cluster still has history {history}")
-    if lineage.has_returned(call.store.audit, call.store.history, history):  # a repetition would lose the newer writes
+    if call.store.lineage().has_returned(call.store.history, history):  # a repetition would lose the newer writes
         raise Conflict(f"there is nothing to undo: the cluster has already returned to the state of history {history}")
     try:
         if call.app.replaced_states is None:
@@ -144,6 +143,20 @@ async def _read(file: BinaryIO) -> AsyncIterator[bytes]:
         raise NotApplied(f"cannot read {file.name}: {error.strerror}; use another node") from error
 
 
+async def _unwrapped(file: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+    """Yield the backup in a file. Raises CorruptData."""
+    unwrapper = wrappers.Unwrapper()
+    async for data in file:
+        if unwrapper.is_plain:
+            yield data
+            continue
+        chunks = unwrapper.push(data)
+        while chunk := await asyncio.to_thread(next, chunks, b""):  # bzip2 and xz would hold up the heartbeats
+            yield chunk
+    for chunk in unwrapper.finish():
+        yield chunk
+
+
 class RestoreOutcome(NamedTuple):
     """The outcome of a restore. ``replaced`` is the history whose state was saved for an undo."""
 
@@ -159,6 +172,7 @@ async def restore(
     """Save the current state, and replace it with a backup. Raises RegistryError.
 
     Args:
+        file: the backup, which may be compressed or in an archive.
         from_cluster: the history of the backup, if the operator has named it.
     """
     if call.app.restoring:
@@ -166,7 +180,7 @@ async def restore(
     call.app.restoring = True
     try:
         async with asyncio.timeout(limits.HTTP_RESTORE_S_MAX):
-            return await _Restore(call, file, force, from_cluster, is_undo).run()
+            return await _Restore(call, _unwrapped(file), force, from_cluster, is_undo).run()
     except TimeoutError:
         raise RequestTimeout(f"a restore must finish within {limits.HTTP_RESTORE_S_MAX:.0f} s") from None
     finally:
@@ -181,7 +195,7 @@ def _check_origin(store: Store, head: backup.Header, named: str) -> None:
     """Raise OtherCluster unless the backup is the cluster's own or is named, or the cluster is empty."""
     if named and named != head.history:
         raise OtherCluster(f"the backup has history {head.history!r}, not {named!r}; nothing was changed")
-    if named or head.history in lineage.own_histories(store.audit, store.history) or store.occupied() is None:
+    if named or head.history in store.lineage().own_histories(store.history) or store.occupied() is None:
         return
     taken = views.timestamp(head.time_ms)
     raise OtherCluster(
@@ -227,7 +241,7 @@ class _Restore:
         if call.store.history != history:  # a repeated request got the stored result
             await self._abort()
             tokens = {}  # the first request may have added any of them
-            replaced = lineage.replaced_by(call.store.audit, call.store.history)
+            replaced = call.store.lineage().replaced_by(call.store.history)
         elif self._copies is not None:
             await self._copies.flush()
             logger.info("restored a backup; to undo that, run `discovery snapshot undo %s`", replaced)

@@ -300,6 +300,7 @@ AGENT_WRITES_MAX: Final = 16  # of edges at once, each for registrations, correc
 VISIBLE_TIMEOUT_S: Final = 1.0  # wait until the DNS workers serve a write
 TOKENS_MAX: Final = 10_000  # bearer tokens that have not expired
 REMOVED_HOSTS_MAX: Final = 1_000  # whose revoked tokens the cluster remembers
+ORIGINS_MAX: Final = 10_000  # restores and recoveries through which a cluster recognizes its own backups
 REVOCATIONS_MAX: Final = 50_000  # revoked tokens that a restore does not bring back
 TOKEN_SECRET_CHARS_MIN: Final = 32
 TOKEN_SECRET_CHARS_MAX: Final = 256

@@ -1,8 +1,10 @@
 """Every cluster from ``init`` has backups, and the restore of a wrong file can be undone."""
 
+import gzip
 import json
 import shlex
 import shutil
+from compression import zstd
 from pathlib import Path
 
 import pytest
@@ -140,3 +142,53 @@ def test_saving_keeps_the_files_of_another_cluster(staging, secured: SecuredClus
         run_cli("snapshot", "save", str(backup))
         run_cli("certs", "save", str(ca), "--config-dir", str(secured.node.home))
     assert [file.read_bytes() for file in sorted(tmp_path.glob("*.old.*"), reverse=True)] == lost
+
+
+def test_archive_of_the_consul_api_and_compressed_files_are_backups(secured: SecuredCluster, tmp_path: Path) -> None:
+    run_cli("kv", "put", "wrapped", "saved")
+    plain = secured.node.request("GET", "snapshot").body
+    files = {"archive": secured.edge.request("GET", "/v1/snapshot").body, "zstd": zstd.compress(plain)}
+    for name, content in files.items():
+        file = tmp_path / name
+        file.write_bytes(content)
+        assert history_of(file)
+        run_cli("kv", "put", "wrapped", "later")
+        run_cli("snapshot", "restore", str(file), "--force")
+        assert run_cli("kv", "get", "wrapped").stdout.strip() == "saved"
+
+    run_cli("kv", "put", "wrapped", "later")
+    assert secured.node.request("PUT", "snapshot?force=true", gzip.compress(plain)).status == 200
+    assert run_cli("kv", "get", "wrapped").stdout.strip() == "saved"
+
+
+def test_cluster_is_rebuilt_from_the_archive_of_the_consul_api(secured: SecuredCluster, tmp_path: Path) -> None:
+    archive, ca = tmp_path / "consul.snap", tmp_path / "ca.pem"
+    run_cli("kv", "put", "archived", "1")
+    archive.write_bytes(secured.node.request("GET", "/v1/snapshot").body)
+    run_cli("certs", "save", str(ca), "--config-dir", str(secured.node.home))
+
+    folder = tmp_path / "rebuilt"
+    folder.mkdir()
+    with secured_cluster(folder, init=["--restore", str(archive), "--ca", str(ca)]):
+        assert run_cli("kv", "get", "archived").stdout.strip() == "1"
+
+
+def test_save_at_a_node_that_is_behind_keeps_the_newer_file(secured: SecuredCluster, tmp_path: Path) -> None:
+    file, behind, others = tmp_path / "last.snapshot", secured.nodes[2], secured.nodes[:2]
+    behind.kill()
+    eventually(lambda: secured.node.request("PUT", "kv/newest", b"1").status in (200, 201), what="a leader")
+    run_cli("snapshot", "save", str(file))
+    newer = file.read_bytes()
+
+    for node in others:
+        node.kill()
+    behind.start()
+    try:
+        save = ["snapshot", "save", str(file), "--stale", "--server", behind.url]
+        eventually(lambda: run_cli(*save, code=None).exit_code == 0, what="the copy of the node without a quorum")
+    finally:
+        for node in others:
+            node.start()
+        for node in secured.nodes:
+            node.wait_ready()
+    assert [kept.read_bytes() for kept in tmp_path.glob("*.old.*")] == [newer]

@@ -13,8 +13,9 @@ import sys
 import tempfile
 import uuid
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
-from typing import IO, BinaryIO, Final, cast
+from typing import IO, BinaryIO, Final, NamedTuple, cast
 
 import click
 import msgspec
@@ -31,7 +32,7 @@ from discovery.cli.common.progress import Progress
 from discovery.cli.setup.layout import set_aside
 from discovery.client import profile
 from discovery.client.http import API, FAILOVER_STATUSES, TIMEOUT_S, Client, Response, Unreachable, with_query
-from discovery.cluster.store.snapshot import backup
+from discovery.cluster.store.snapshot import backup, wrappers
 from discovery.cluster.store.snapshot.backup import Header
 
 PATH: Final = API + "snapshot"
@@ -70,9 +71,9 @@ class LocalFileError(Exception):
 def save(file: str, stale: bool, as_json: bool, client: Client) -> None:
     """Save the cluster's state to FILE.
 
-    FILE is replaced only after the download has been verified and synced to disk. If it is a backup of another history,
-    it is kept as FILE.old.N; any other file is refused. If FILE is -, the verified backup is written to stdout and its
-    description to stderr.
+    FILE is replaced only after the download has been verified and synced to disk. If it is a backup of a newer
+    revision or of another history, or is compressed, it is kept as FILE.old.N; any other file is refused. If FILE is -,
+    the verified backup is written to stdout and its description to stderr.
     """
     to_stdout = file == STDIN
     if to_stdout and sys.stdout.isatty():
@@ -86,7 +87,8 @@ def save(file: str, stale: bool, as_json: bool, client: Client) -> None:
         return b""
 
     with output.failing_on(LocalFileError, CorruptData):
-        earlier_history = None if to_stdout else _saved_history(target)
+        if not to_stdout:
+            _read_saved(target)  # refuse another file before the download
         with _temporary_file(target) as part:
             with Progress("saving") as progress:
                 response = client.send("GET", with_query(PATH, query), read_body=read_body)
@@ -100,33 +102,63 @@ def save(file: str, stale: bool, as_json: bool, client: Client) -> None:
                 shutil.copyfileobj(part, sys.stdout.buffer, BLOCK_BYTES)
                 sys.stdout.buffer.flush()
             else:
+                saved = _read_saved(target)  # only now, because another save may have finished meanwhile
                 with _local_errors(target):
-                    if earlier_history not in (None, headers[0].history):
-                        output.note(f"note: {file} had another history, and is now {set_aside(target)}")
+                    if saved is not None and (reason := _reason_to_keep(saved, headers[0], is_stale=stale)):
+                        output.note(f"note: {file} {reason}, and is now {set_aside(target)}")
                     publish(Path(part.name), target)
     with contextlib.redirect_stdout(sys.stderr) if to_stdout else contextlib.nullcontext():
         _print_header(file, size, headers[0], as_json)
 
 
-def _saved_history(file: Path) -> str | None:
-    """Return the history of the backup in a file, empty if that is unreadable, or ``None`` if there is no content.
+class _Saved(NamedTuple):
+    """The backup that a save would replace. It has no ``header`` if that is unreadable."""
 
-    Raises LocalFileError for a file that is no backup.
-    """
+    header: Header | None
+    is_wrapped: bool
+
+
+def _read_saved(file: Path) -> _Saved | None:
+    """Return the backup in a file, or ``None`` if there is no content. Raises LocalFileError for any other file."""
+    refusal = LocalFileError(f"{file} exists and is not a backup; choose another name")
+    reader = backup.Reader()
     with _local_errors(file):
         if not file.exists():
             return None
-        if file.is_file():
-            with file.open("rb") as source:
-                start = source.read(BLOCK_BYTES)
+        if not file.is_file():
+            raise refusal
+        with file.open("rb") as source:
+            start = source.read(len(backup.MAGIC))
             if not start:
                 return None
-            if start.startswith(backup.MAGIC):
-                reader = backup.Reader()
-                with contextlib.suppress(CorruptData):
-                    reader.push(start)
-                return "" if reader.header is None else reader.header.history
-    raise LocalFileError(f"{file} exists and is not a backup; choose another name")
+            source.seek(0)
+            with contextlib.suppress(CorruptData):
+                for data in wrappers.unwrap(_blocks(source)):
+                    reader.push(data)
+                    if reader.header is not None:
+                        break
+    is_wrapped = start != backup.MAGIC
+    if is_wrapped and reader.header is None:
+        raise refusal
+    return _Saved(reader.header, is_wrapped)
+
+
+def _reason_to_keep(saved: _Saved, new: Header, *, is_stale: bool) -> str:
+    """Return why a saved backup may have something that a new one lacks, or an empty string."""
+    old = saved.header
+    if old is None:
+        return "had a header that this version cannot read"
+    if old.history != new.history:
+        return "had another history"
+    if old.revision > new.revision:
+        return f"had the newer revision {old.revision}"
+    if is_stale and old.revision == new.revision and old.counts != new.counts:  # tokens change without a revision
+        return "may have had later changes"
+    return "was compressed or an archive" if saved.is_wrapped else ""
+
+
+def _blocks(source: IO[bytes]) -> Iterator[bytes]:
+    return iter(partial(source.read, BLOCK_BYTES), b"")
 
 
 @contextlib.contextmanager
@@ -188,11 +220,11 @@ def restore(file: str, force: bool, from_cluster: str | None, as_json: bool, cli
     """Restore FILE into a running cluster.
 
     The cluster must be empty unless --force is given. The nodes first save the state that FILE replaces, and the
-    command prints how to return to it. Without --timeout, it waits for up to an hour. If FILE is -, the backup is read
-    from stdin.
+    command prints how to return to it. Without --timeout, it waits for up to an hour. FILE may be compressed, or an
+    archive from /v1/snapshot. If it is -, the backup is read from stdin.
     """
     path = with_query(PATH, {"force": "true" if force else None, "from_cluster": from_cluster})
-    with _open_verified(file) as (source, size, _), Progress("restoring", size) as progress:
+    with _open_verified(file) as (source, size), Progress("restoring", size) as progress:
         response = _send_once(client, path, cast(BinaryIO, _Upload(source, progress)), size)
     _print_restored(response, as_json)
 
@@ -295,34 +327,66 @@ class _Upload(io.BufferedIOBase):
 def inspect(file: str, as_json: bool) -> None:
     """Verify FILE and show what it contains.
 
-    Does not connect to a server. If FILE is -, the backup is read from stdin.
+    Does not connect to a server. FILE may be compressed, or an archive from /v1/snapshot. If it is -, the backup is
+    read from stdin.
     """
-    with _open_verified(file) as (_, size, header):
-        _print_header(file, size, header, as_json)
+    with _open_input(file) as source:
+        size, header = _verify(source)
+    _print_header(file, size, header, as_json)
 
 
 @contextlib.contextmanager
-def _open_verified(file: str) -> Iterator[tuple[IO[bytes], int, Header]]:
-    """Yield a backup as a seekable file, with its size and header. Exit with 1 if it is unreadable or corrupt.
-
-    A pipe is copied to a temporary file, because the backup is verified before it is sent.
-    """
+def _open_input(file: str) -> Iterator[IO[bytes]]:
+    """Yield a file or stdin. Exit with 1 if the block finds it unreadable or corrupt."""
     if file == STDIN and sys.stdin.isatty():
         raise click.UsageError("stdin is a terminal: redirect a backup into the command, or give a file name")
-    name, reader = "stdin" if file == STDIN else file, backup.Reader()
+    name = "stdin" if file == STDIN else file
+    with output.failing_on(LocalFileError), output.failing_on(CorruptData, prefix=f"{name}: "), _local_errors(name):
+        if file == STDIN:
+            yield sys.stdin.buffer
+        else:
+            with open(file, "rb") as source:
+                yield source
+
+
+@contextlib.contextmanager
+def _open_verified(file: str) -> Iterator[tuple[IO[bytes], int]]:
+    """Yield a verified backup as a seekable file without wrappers, and its size. Exit with 1 if that fails.
+
+    A pipe or a wrapped backup is copied to a temporary file: it is read twice, and an older node takes no wrapper.
+    """
     with contextlib.ExitStack() as stack:
-        with output.failing_on(LocalFileError), output.failing_on(CorruptData, prefix=f"{name}: "):
-            with _local_errors(name), Progress("verifying") as progress:
-                source: IO[bytes] = sys.stdin.buffer if file == STDIN else stack.enter_context(open(file, "rb"))
-                copy = stack.enter_context(tempfile.TemporaryFile()) if file == STDIN or not source.seekable() else None
-                while data := source.read(BLOCK_BYTES):
-                    reader.push(data)
-                    progress.done += len(data)
-                    if copy is not None:
-                        copy.write(data)
-                (copy or source).seek(0)
-            header = reader.finish()
-        yield copy or source, progress.done, header
+        with _open_input(file) as source:
+            if file != STDIN and _is_plain_file(source):
+                _verify(source)
+                plain: IO[bytes] = stack.enter_context(open(os.dup(source.fileno()), "rb"))
+            else:
+                plain = stack.enter_context(tempfile.TemporaryFile())
+                _verify(source, copy=plain)
+            size = plain.seek(0, os.SEEK_END)
+            plain.seek(0)
+        yield plain, size
+
+
+def _is_plain_file(source: IO[bytes]) -> bool:
+    return source.seekable() and os.pread(source.fileno(), len(backup.MAGIC), 0) == backup.MAGIC
+
+
+def _verify(source: IO[bytes], copy: IO[bytes] | None = None) -> tuple[int, Header]:
+    """Read a whole file, and return its size and the header of its backup. ``copy`` gets that without wrappers."""
+
+    def counted_blocks() -> Iterator[bytes]:
+        for block in _blocks(source):
+            progress.done += len(block)
+            yield block
+
+    reader = backup.Reader()
+    with Progress("verifying") as progress:
+        for data in wrappers.unwrap(counted_blocks()):
+            reader.push(data)
+            if copy is not None:
+                copy.write(data)
+    return progress.done, reader.finish()
 
 
 def _print_header(file: str, size: int, header: Header, as_json: bool) -> None:

@@ -6,8 +6,8 @@ from discovery.cluster.store.apply import restore, restored_holders
 from discovery.cluster.store.snapshot import reader
 from discovery.cluster.store.snapshot.backup import restored_serial
 from discovery.cluster.store.store import Store
-from discovery.cluster.store.tables import lineage
 from discovery.cluster.store.tables.changelog import ChangeLog, EventLog
+from discovery.cluster.store.tables.lineage import Origin
 from discovery.cluster.store.tables.mark_log import MarkLog
 
 
@@ -29,7 +29,9 @@ def with_new_history(store: Store, history: str, now_ms: int) -> Store:
         leases[lease_id] = replace(lease, remaining_ms=None)
     restore.mark_leases(tables)
     restored_holders.doubt_recovered(tables, now_ms)
+    if tables.lineage.origins:  # otherwise the feature level may be too low, and the audit record stands in
+        tables.lineage = tables.lineage.with_history(Origin(history, now_ms, store.history))
     if tables.audit.last_id:  # otherwise the feature level may be too low
-        origin = f"from revision {store.revision}{lineage.describe(store.history)}"
+        origin = f"from revision {store.revision} of history {store.history}"
         tables.audit.add(now_ms, "recover", "cluster", "recovered", history, origin)
     return Store(tables)

@@ -66,6 +66,7 @@ from discovery.cluster.store.tables.drains import Drain
 from discovery.cluster.store.tables.idempotency import is_essential, is_read_only
 from discovery.cluster.store.tables.instance_index import Names
 from discovery.cluster.store.tables.leases import LeaseRecord
+from discovery.cluster.store.tables.lineage import Lineage
 from discovery.cluster.store.tables.losses import Crashes, Loss
 from discovery.cluster.store.tables.rivals import Rivals
 from discovery.cluster.store.tables.state import Tables
@@ -252,6 +253,8 @@ class Store:
         self.last_command = command
         self._tables.time_ms = ctx.time_ms
         restore.drop_stale(self._tables)
+        if not self._tables.lineage.origins and self._tables.history and ctx.level >= feature_levels.LINEAGE:
+            self._tables.migrate_lineage()
         return Outcome(result, ctx.finish(), tuple(ctx.effects))
 
     def _execute_once(self, ctx: ApplyContext, command: Command, request: Idempotency) -> Outcome:
@@ -673,6 +676,10 @@ class Store:
     def audit(self) -> AuditTrail:
         """The audit trail. It is live and must not be modified. Edges do not have this."""
         return self._tables.audit
+
+    def lineage(self) -> Lineage:
+        """Return the ancestry of the history. It must not be modified. Edges do not have this."""
+        return self._tables.known_lineage()
 
     def index_of_instance(self, namespace: str, service: str, instance_id: str) -> int:
         """Return the revision of the instance's last change or deletion, or the floor."""

@@ -27,7 +27,6 @@ from discovery.cluster.registry.service import Registry
 from discovery.cluster.store import Store
 from discovery.cluster.store.snapshot import backup
 from discovery.cluster.store.snapshot.writer import Snapshot
-from discovery.cluster.store.tables import lineage
 from discovery.daemon.node import backup_files
 from discovery.daemon.node.backup_files import File
 
@@ -120,7 +119,7 @@ class Backups:
         async with self._lock:
             snapshot = self._registry.store.snapshot()
             history = snapshot.head.history
-            self._past = lineage.lived_histories(self._registry.store.audit, history)
+            self._past = self._registry.store.lineage().lived_histories(history)
             file = await asyncio.to_thread(self._write, snapshot, is_replaced=False)
             await asyncio.to_thread(self._prune, history, file.size)
             await self._list(history)

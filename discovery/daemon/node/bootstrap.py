@@ -38,7 +38,7 @@ from discovery.cluster.registry import host_removal, lost_data, restored_tokens
 from discovery.cluster.registry.agent_contacts import Lag
 from discovery.cluster.registry.service import Registry
 from discovery.cluster.store import Store
-from discovery.cluster.store.snapshot import backup
+from discovery.cluster.store.snapshot import backup, wrappers
 from discovery.cluster.store.tables import agent_records
 
 logger: Final = logging.getLogger(__name__)
@@ -116,7 +116,7 @@ def _parts(file: Path, splitter: backup.Splitter) -> Iterator[bytes]:
     try:
         if file.exists() and not file.is_file():  # it is read twice
             raise CorruptData("not a regular file")
-        for data in user_files.read_blocks(file):
+        for data in wrappers.unwrap(user_files.read_blocks(file)):
             yield from splitter.push(data)
     except OSError as error:
         raise CorruptData(error.strerror or str(error)) from error

@@ -35,7 +35,7 @@ from discovery.client.http import Unreachable, path
 from discovery.cluster.catalog import agent_membership
 from discovery.cluster.registry import lost_data
 from discovery.cluster.store import Store
-from discovery.cluster.store.snapshot import backup
+from discovery.cluster.store.snapshot import backup, wrappers
 from discovery.daemon.node import bootstrap
 from discovery.security import ca
 
@@ -102,12 +102,13 @@ def stage(layout: Layout, source: BinaryIO, zone: str, force: bool, kept_ca: str
 
 
 def _split(source: BinaryIO, ca_file: Path, backup_file: Path) -> None:
-    pem, magic, start = source.read(limits.PEM_FILE_BYTES_MAX).partition(backup.MAGIC)
-    if not magic:
+    head = source.read(limits.PEM_FILE_BYTES_MAX)
+    start = wrappers.find_start(head)
+    if start is None:
         raise SetupError("the input holds no backup", _INPUT_HINT)
     rest = iter(lambda: source.read(user_files.BLOCK_BYTES), b"")
-    atomic_file.create(ca_file, pem, durable=False)
-    atomic_file.create(backup_file, itertools.chain([magic, start], rest), durable=False)
+    atomic_file.create(ca_file, head[:start], durable=False)
+    atomic_file.create(backup_file, itertools.chain([head[start:]], rest), durable=False)
 
 
 def _choose_ca(ca_file: Path, kept_ca: str) -> Cluster:

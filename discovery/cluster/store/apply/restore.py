@@ -37,9 +37,10 @@ from discovery.cluster.store.apply.intents import names_of
 from discovery.cluster.store.apply.leases import check_history_id
 from discovery.cluster.store.snapshot.reader import Loader, frame_decoder, frames
 from discovery.cluster.store.snapshot.writer import CONTENT, KeyRow, LeaseRow, NamespaceRow, ServiceRow
-from discovery.cluster.store.tables import agent_records, audit, lineage
+from discovery.cluster.store.tables import agent_records, audit
 from discovery.cluster.store.tables.catalog import Catalog, ServiceState
 from discovery.cluster.store.tables.changelog import ChangeLog
+from discovery.cluster.store.tables.lineage import Origin
 from discovery.cluster.store.tables.state import StagedRestore, Tables
 
 STEP: Final = 2**30
@@ -52,6 +53,7 @@ _SECTION_LEVELS: Final = {
     "departures": feature_levels.DEPARTURES,
     "audit": feature_levels.AUDIT,
     "revocations": feature_levels.REVOCATIONS,
+    "origins": feature_levels.LINEAGE,
 }
 _INVALID_BACKUP_ERRORS: Final = (
     CorruptData,
@@ -177,6 +179,15 @@ class ValidatingLoader(Loader):
         for row in rows:
             self.tables.audit.adopt(row)
 
+    def _origins(self, rows: list[Origin]) -> None:
+        for row in rows:
+            for history in (row.history, row.source or row.history, row.replaced or row.history):
+                if refusal := check_history_id(history):
+                    raise InvalidInput(refusal.detail)
+        super()._origins(rows)
+        if len(self.tables.lineage.origins) > limits.ORIGINS_MAX:
+            raise InvalidInput(f"the backup has more than {limits.ORIGINS_MAX} earlier histories")
+
     def _track_revision(self, revision: int) -> None:
         self.max_revision = max(self.max_revision, revision)
 
@@ -277,7 +288,7 @@ def switch(ctx: ApplyContext, command: Switch) -> Result:
     if command.force:
         _supersede(tables, fresh)
     # A repeated undo is an ordinary restore, because nothing is left of the wrong backup.
-    is_undo = command.is_undo and not lineage.has_returned(tables.audit, tables.history, command.source)
+    is_undo = command.is_undo and not tables.known_lineage().has_returned(tables.history, command.source)
     kept_after = tables.base if is_undo else -1  # older records are in this backup, or came with the wrong one
     _keep_node_instances(tables, fresh, kept_after)
     if ctx.level >= feature_levels.AGENTS:
@@ -302,14 +313,26 @@ def switch(ctx: ApplyContext, command: Switch) -> Result:
         restored_holders.doubt(tables, fresh, ctx.wall_ms)
     else:
         restored_holders.forget(fresh)
+    if ctx.level >= feature_levels.LINEAGE:
+        origin = Origin(fresh.history, ctx.wall_ms, command.source, tables.history, command.is_undo)
+        fresh.lineage = tables.known_lineage().with_history(origin, fresh.known_lineage().origins.values())
     fresh.audit = audit.combine(fresh.audit, tables.audit)
     ctx.tables = fresh
-    forced = ", forced" if command.force else ""
-    origin = lineage.describe(command.source, tables.history, is_undo=command.is_undo) if command.source else ""
-    ctx.audit("cluster", "restored", fresh.history, f"backup of revision {command.revision}{origin}{forced}")
+    ctx.audit("cluster", "restored", fresh.history, _describe(command, tables.history))
     if ctx.level >= feature_levels.UNDO and not is_undo:
         restored_tokens.record_withdrawals(ctx, tables)
     return Written(fresh.revision, True, True, fresh.revision)
+
+
+def _describe(command: Switch, replaced: str) -> str:
+    """Return the detail of a restore's audit record."""
+    text = f"backup of revision {command.revision}"
+    if command.source:
+        text += f" of history {command.source}"
+    if command.source and replaced:
+        relation = "undoing" if command.is_undo else "in place of"
+        text += f", {relation} history {replaced}"
+    return f"{text}, forced" if command.force else text
 
 
 def _validate_switch(tables: Tables, command: Switch) -> Failure | None:

@@ -11,7 +11,7 @@ from discovery.base.access.token_lifecycle import is_expired, is_expiring_login,
 from discovery.base.model import KeyRecord, Token
 from discovery.base.reserved_keys import core_keys
 from discovery.cluster.store.apply.context import ApplyContext
-from discovery.cluster.store.tables import audit, lineage
+from discovery.cluster.store.tables import audit
 from discovery.cluster.store.tables.state import Revocation, Tables
 
 _WITHDRAWN: Final = "withdrawn"
@@ -44,7 +44,7 @@ def _spare_tokens(ctx: ApplyContext, fresh: Tables, source: str) -> None:
     Those are the operator's, and the hosts' if the backup is of a copy of this cluster, which had other hosts.
     """
     old = ctx.tables
-    is_foreign = bool(source) and source not in lineage.own_histories(old.audit, old.history)
+    is_foreign = bool(source) and source not in old.known_lineage().own_histories(old.history)
     spared = {
         (name, token.created_ms)
         for name, token in old.tokens.items()
@@ -68,7 +68,7 @@ def record_withdrawals(ctx: ApplyContext, old: Tables) -> None:
 def undo(ctx: ApplyContext, fresh: Tables, source: str) -> None:
     """Return to the tokens from before a restore, but keep those created, rotated and revoked since."""
     old = ctx.tables
-    restored_ms = lineage.replacement_ms(old.audit, source)
+    restored_ms = old.known_lineage().replacement_ms(source)
     last_actions = {record.name: record.action for record in sorted(old.audit.records(["token"]), key=audit.by_id)}
     withdrawn = {name for name, action in last_actions.items() if action == _WITHDRAWN}
     returning = {(name, token.created_ms) for name, token in fresh.tokens.items() if name in withdrawn}

@@ -10,8 +10,8 @@ Format 1::
 Format 2 adds the required feature level to the header. Every new backup has it.
 
 A backup contains namespaces, services, leases, instances, keys, tokens (without secrets), revocations, drains
-(statuses set by operators), departures and the audit trail. It does not contain the change log, events or idempotency
-results.
+(statuses set by operators), departures, the audit trail and the ancestry of its history. It does not contain the
+change log, events or idempotency results. :mod:`.wrappers` takes it out of a compressed file or an archive.
 """
 
 import hashlib
@@ -193,7 +193,10 @@ class Reader:
         """Parse the two header lines. Return False if they are still incomplete."""
         start = bytes(self._pending[: len(MAGIC)])
         if not MAGIC.startswith(start):
-            raise CorruptData("the file is not a discovery snapshot: it does not start with the snapshot signature")
+            raise CorruptData(
+                "the file is not a discovery snapshot: it does not start with the snapshot signature. "
+                "If it is encrypted or encoded, undo that first"
+            )
         lines = self._pending.split(b"\n", 2)
         if len(lines) < 3:
             if len(self._pending) > _LINE_BYTES_MAX:

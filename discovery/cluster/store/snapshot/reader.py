@@ -36,6 +36,7 @@ from discovery.cluster.store.tables.drains import Drain
 from discovery.cluster.store.tables.interning import LoadInterner
 from discovery.cluster.store.tables.leases import LeaseRecord
 from discovery.cluster.store.tables.ledger import OwnerRow, Scope
+from discovery.cluster.store.tables.lineage import Origin
 from discovery.cluster.store.tables.state import StagedRestore, Tables
 
 _FROZEN_REMEDY: Final = "take the snapshot of another node"  # only for errors that `apply` can return
@@ -126,6 +127,7 @@ class Loader:
             "away": self.tables.losses.away.update,
             "marks": self.tables.mark_log.extend,
             "rivals": self.tables.rivals.load,
+            "origins": self._origins,
             "rebuilt": self.tables.rivals.load_rebuild,
         }
 
@@ -288,6 +290,9 @@ class Loader:
     def _audit(self, rows: list[AuditRecord]) -> None:
         for row in rows:
             self.tables.audit.load(row)
+
+    def _origins(self, rows: list[Origin]) -> None:
+        self.tables.lineage.load(rows)
 
     def _drains(self, rows: list[Drain]) -> None:
         for drain in rows:

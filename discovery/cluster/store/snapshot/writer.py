@@ -28,6 +28,7 @@ from discovery.cluster.store.tables.drains import Drain
 from discovery.cluster.store.tables.idempotency import StoredResult
 from discovery.cluster.store.tables.leases import LeaseRecord
 from discovery.cluster.store.tables.ledger import OwnerRow, owner_rows
+from discovery.cluster.store.tables.lineage import Origin
 from discovery.cluster.store.tables.losses import Crashes, Loss, LostInstance
 from discovery.cluster.store.tables.rivals import RivalsRow
 from discovery.cluster.store.tables.state import Revocation, StagedRestore, Tables
@@ -115,6 +116,7 @@ SECTIONS: Final[dict[str, Any]] = {
     "marks": Event,
     "rivals": RivalsRow,
     "rebuilt": int,  # when the running processes were lost track of
+    "origins": Origin,
 }
 CONTENT: Final = (
     "namespaces",
@@ -127,6 +129,7 @@ CONTENT: Final = (
     "departures",
     "audit",
     "revocations",
+    "origins",
 )
 """The sections in a backup: the current data and the audit trail, without changes and events."""
 NODE_ONLY: Final = frozenset(
@@ -145,6 +148,7 @@ NODE_ONLY: Final = frozenset(
         "revocations",
         "rivals",
         "rebuilt",
+        "origins",
     }
 )
 """The sections that are not sent to edges."""
@@ -193,6 +197,7 @@ class Snapshot:
         self._rebuilt_ms = tables.rivals.rebuilt_ms
         self._tokens = [tables.tokens[name] for name in sorted(tables.tokens)]
         self._revocations = list(tables.revocations)
+        self._origins = list(tables.lineage.origins.values())
         self._brakes: list[BrakeRow] = [
             (*key, brake.losses.copy(), sorted(brake.braked_at_ms.items()))
             for key, brake in sorted(tables.brakes.services.items(), key=itemgetter(0))
@@ -235,7 +240,7 @@ class Snapshot:
 
     def content(self) -> Iterator[bytes]:
         """Yield the ``CONTENT`` sections for a backup, in frames of about 64 KiB."""
-        sections = self._sections(ordered=False) | {"departures": self._dated_departures()}
+        sections = self._sections(ordered=False) | {"departures": self._dated_departures(), "origins": self._descents()}
         return _framed_sections({section: sections[section] for section in CONTENT})
 
     def has_content_of(self, other: Snapshot) -> bool:
@@ -251,6 +256,10 @@ class Snapshot:
         """Return the departures for a backup. Only a date tells whether an agent's entry is newer than one."""
         return [departure for departure in self._departures if departure.revision]
 
+    def _descents(self) -> list[Origin]:
+        """Return the origins for a backup. That of an empty start says nothing, and would only raise its level."""
+        return [origin for origin in self._origins if origin.parents]
+
     def counts(self) -> dict[str, int]:
         """Return the row count of each section of :meth:`content`. Those from ``tokens`` on are omitted if 0."""
         instances = sum(len(service[4]) for service in self._services)
@@ -261,12 +270,15 @@ class Snapshot:
             "departures": self._dated_departures(),
             "audit": self._audit,
             "revocations": self._revocations,
+            "origins": self._descents(),
         }
         return dict(zip(CONTENT, counts, strict=False)) | {name: len(rows) for name, rows in later.items() if rows}
 
     def level(self) -> int:
         """Return the feature level required to restore the content. It is never below the floor."""
         needed = {feature_levels.FLOOR}
+        if self._descents():
+            needed.add(feature_levels.LINEAGE)
         for _, _, _, record, _ in self._services:
             if record is not None:
                 needed |= service_settings.levels(record.spec)
@@ -315,6 +327,7 @@ class Snapshot:
             "marks": map(Event.row, self._mark_events),
             "rivals": self._rivals.items(),
             "rebuilt": [self._rebuilt_ms] if self._rebuilt_ms else [],
+            "origins": self._origins,
         }
 
 

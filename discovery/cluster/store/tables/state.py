@@ -7,6 +7,7 @@ from discovery.base.holders import Holders
 from discovery.base.model import REPLICATED, ChangeSet, Instance, InstanceRecord, Token
 from discovery.base.traffic import holds
 from discovery.base.traffic.holds import Intent
+from discovery.cluster.store.tables import legacy_lineage
 from discovery.cluster.store.tables.arrivals import Arrivals
 from discovery.cluster.store.tables.audit import AuditTrail
 from discovery.cluster.store.tables.brakes import Brakes
@@ -19,6 +20,7 @@ from discovery.cluster.store.tables.interning import Interner
 from discovery.cluster.store.tables.keyspace import Keyspace
 from discovery.cluster.store.tables.leases import Leases
 from discovery.cluster.store.tables.ledger import Ledger
+from discovery.cluster.store.tables.lineage import Lineage, Origin
 from discovery.cluster.store.tables.losses import Losses
 from discovery.cluster.store.tables.mark_log import MarkLog
 from discovery.cluster.store.tables.rivals import Rivals
@@ -71,6 +73,7 @@ class Tables:
         losses: the instances that expired or crashed and have not been replaced.
         arrivals: the new instances that may turn out to be replacements.
         ledger: the token that each record is charged to, for quotas.
+        lineage: the ancestry of the history, from feature level 17. Read it through :meth:`known_lineage`.
         staged: a restore in progress.
         revocations: the tokens that a restore must not bring back, oldest first. The oldest make room for new ones.
     """
@@ -90,6 +93,7 @@ class Tables:
         "keys",
         "leases",
         "ledger",
+        "lineage",
         "log",
         "losses",
         "mark_log",
@@ -121,6 +125,7 @@ class Tables:
         self.events = EventLog()
         self.mark_log = MarkLog()
         self.audit = AuditTrail()
+        self.lineage = Lineage()
         self.ledger = Ledger()
         self.idempotency = IdempotencyTable(self.ledger)
         self.interner = Interner(lambda: catalog.instances)  # without a cycle, so that replaced tables are freed
@@ -140,6 +145,15 @@ class Tables:
         spec = record.spec
         lease = self.leases.records.get(record.lease)
         return Holders(record, self.rivals.of((spec.namespace, spec.service, spec.id)), lease.ttl_ms if lease else 0)
+
+    def known_lineage(self) -> Lineage:
+        """Return the ancestry of the history, also for a state or a backup from before that was a table."""
+        return self.lineage if self.lineage.origins else legacy_lineage.read(self.audit)
+
+    def migrate_lineage(self) -> None:
+        """Start the table of the ancestry, with what the audit trail still has."""
+        known = self.known_lineage()
+        self.lineage = known.with_history(known.origins.get(self.history, Origin(self.history)))
 
     def commit(self, change_set: ChangeSet) -> None:
         """Advance to the revision of ``change_set``, whose changes have been made, and append it to the change log."""

@@ -1,22 +1,16 @@
 """Handlers for ``/v1/snapshot``: native backups, in the container that ``consul snapshot`` expects."""
 
-from collections.abc import AsyncIterator, Iterator
-from typing import Final
+from collections.abc import Iterator
 
 from aiohttp import web
 
 from discovery.api.consul_wire.request import ConsulRequest
 from discovery.api.handlers import snapshot as native
 from discovery.api.http.body import stream_body
-from discovery.base.errors import Conflict, CorruptData
+from discovery.base.errors import Conflict
 from discovery.cluster.store import Snapshot
 from discovery.cluster.store.snapshot import backup
 from discovery.integrations.consul.protocol import snapshot_archive
-
-_FOREIGN: Final = (
-    "cannot restore a snapshot that Consul itself wrote; nothing was changed. Copy its keys with `consul kv export` "
-    "and `consul kv import`, and let the services register again"
-)
 
 
 async def save(request: ConsulRequest) -> web.StreamResponse:
@@ -35,20 +29,8 @@ async def save(request: ConsulRequest) -> web.StreamResponse:
 async def restore(request: ConsulRequest) -> web.StreamResponse:
     """Handle ``PUT /v1/snapshot``. As in Consul, it replaces whatever the cluster holds, but only with its own."""
     try:
-        restored = await native.restore(request.call, _state(stream_body(request.call.request)), force=True)
+        restored = await native.restore(request.call, stream_body(request.call.request), force=True)
     except native.OtherCluster as error:
-        raise Conflict(f"{error.detail} to `tar -xzOf FILE state.bin | discovery snapshot restore -`") from error
+        raise Conflict(f"{error.detail} to `discovery snapshot restore FILE`") from error
     await request.call.registry.visible(restored.result)
     return request.respond_empty()
-
-
-async def _state(archive: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
-    """Yield the backup in an archive. Raises CorruptData."""
-    unpacker, start = snapshot_archive.Unpacker(), b""
-    async for data in archive:
-        for chunk in unpacker.push(data):
-            start += chunk[: len(backup.MAGIC) - len(start)]
-            if not backup.MAGIC.startswith(start):
-                raise CorruptData(_FOREIGN)
-            yield chunk
-    unpacker.finish()

@@ -2,6 +2,7 @@
 
 import contextlib
 import errno
+import gzip
 import http.client
 import json
 import os
@@ -78,6 +79,60 @@ def test_save_replaces_a_file_only_with_a_valid_snapshot(cli: Cli, server: Any, 
     server.respond_with((200, data))
     assert cli("snapshot", "save", str(file)).exit_code == 0
     assert file.read_bytes() == data
+
+
+def other_backup(data: bytes, old: bytes, new: bytes) -> bytes:
+    """Return a file with another header. A save reads no further."""
+    assert old in data
+    return data.replace(old, new, 1)
+
+
+@pytest.mark.parametrize(
+    ("change", "note"),
+    [
+        (lambda data: other_backup(data, b'"revision":10', b'"revision":11'), "had the newer revision 11"),
+        (lambda data: other_backup(data, b'"history":"h1"', b'"history":"h0"'), "had another history"),
+        (lambda data: other_backup(data, b'"keys":10', b'"keys":10,"tokens":1'), "may have had later changes"),
+        (lambda data: other_backup(data, b"snapshot 2", b"snapshot 3"), "cannot read"),
+        (gzip.compress, "was compressed"),
+    ],
+    ids=["revision", "history", "token", "format", "gzip"],
+)
+def test_save_keeps_a_file_that_may_have_more(
+    cli: Cli, server: Any, data: bytes, file: Path, change: Any, note: str
+) -> None:
+    earlier = change(data)
+    file.write_bytes(earlier)
+    server.respond_with((200, data))
+    result = cli("snapshot", "save", str(file), "--stale")
+    assert note in result.stderr
+    assert file.read_bytes() == data
+    assert Path(f"{file}.old.1").read_bytes() == earlier
+
+
+@pytest.mark.parametrize("revision", [b"9", b"10"])
+def test_save_replaces_a_file_that_is_not_newer(
+    cli: Cli, server: Any, data: bytes, file: Path, revision: bytes
+) -> None:
+    file.write_bytes(other_backup(data, b'"revision":10', b'"revision":' + revision))
+    server.respond_with((200, data))
+    assert cli("snapshot", "save", str(file), "--stale").exit_code == 0
+    assert os.listdir(file.parent) == [file.name]
+
+
+def test_save_keeps_a_newer_file_that_appears_during_the_download(
+    cli: Cli, server: Any, data: bytes, file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    newer = other_backup(data, b'"revision":10', b'"revision":11')
+    monkeypatch.setattr(os, "fsync", lambda _: file.exists() or file.write_bytes(newer))
+    server.respond_with((200, data))
+    assert cli("snapshot", "save", str(file)).exit_code == 0
+    assert Path(f"{file}.old.1").read_bytes() == newer
+
+
+def test_save_refuses_a_compressed_file_that_is_no_backup(cli: Cli, file: Path) -> None:
+    file.write_bytes(gzip.compress(b"a dump of a database"))
+    assert "is not a backup" in cli("snapshot", "save", str(file)).stderr
 
 
 def test_save_without_quorum_suggests_stale_and_leaves_no_file(cli: Cli, server: Any, file: Path) -> None:
@@ -191,6 +246,15 @@ def test_restore_uploads_the_file_unchanged(cli: Cli, server: Any, data: bytes, 
     assert request.headers["Content-Type"] == "application/octet-stream"
     assert request.headers["Idempotency-Key"]
     assert "revision 1073741834 of history h2" in result.output
+
+
+def test_restore_uploads_a_compressed_file_as_any_release_takes_it(
+    cli: Cli, server: Any, data: bytes, file: Path
+) -> None:
+    file.write_bytes(gzip.compress(data))
+    server.respond_with((200, RESTORED))
+    assert cli("snapshot", "restore", str(file)).exit_code == 0
+    assert server.requests[0].body == data
 
 
 def test_restore_fails_over_with_the_full_file_if_nothing_was_applied(

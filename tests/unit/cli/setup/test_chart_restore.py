@@ -1,5 +1,7 @@
 """The upload of a backup and its CA to a new release of the Helm chart."""
 
+import bz2
+import gzip
 import io
 import time
 from pathlib import Path
@@ -65,7 +67,14 @@ def test_latest_ca_restores_a_backup_from_any_phase_of_a_rotation(layout, truste
     assert pending.read_bytes() == snapshot(trusted)
 
 
+@pytest.mark.parametrize("compress", [gzip.compress, bz2.compress])
+def test_compressed_backup_can_follow_the_ca(layout, compress):
+    assert upload(layout, ca_file(NEW) + compress(snapshot(NEW.cert))) == NEW.cert
+    assert bootstrap.verify(layout.backup).zone == ZONE
+
+
 BAD_INPUTS = {
+    "wrapped in zip": ca_file(NEW) + b"PK\x03\x04",
     "holds no backup": ca_file(NEW),
     "no CA certificate": snapshot(NEW.cert) + ca_file(NEW),
     "no private key": ca_file(NEW)[:-60] + snapshot(NEW.cert),

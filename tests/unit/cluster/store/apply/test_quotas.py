@@ -38,6 +38,7 @@ from discovery.cluster.store.snapshot.writer import CONTENT, NODE_ONLY
 from discovery.cluster.store.tables.audit import KINDS, AuditRecord
 from discovery.cluster.store.tables.departures import Departure
 from discovery.cluster.store.tables.drains import Drain
+from discovery.cluster.store.tables.lineage import Origin
 from harness.commands import registration
 from harness.scale import scaled
 
@@ -347,6 +348,7 @@ def test_largest_state_within_the_limits_fits_a_restore():
     rules = ("\U0001f600" * limits.TOKEN_RULE_CHARS_MAX,) * limits.TOKEN_RULES_MAX
     id = "x" * limits.INSTANCE_ID_CHARS_MAX
     drain = Drain((label, label, id), "maintenance", "maintenance", big, label)
+    history = "x" * limits.HISTORY_CHARS_MAX
     reserve = 1 + limits.CONSUL_RESERVE_PERCENT / 100
     sections = {
         "namespaces": limits.SERVICES_MAX * size((label, big)),
@@ -362,6 +364,7 @@ def test_largest_state_within_the_limits_fits_a_restore():
         "audit": (limits.AUDIT_KEY_RECORDS_MAX + (len(KINDS) - 1) * limits.AUDIT_RECORDS_MAX)
         * (limits.AUDIT_RECORD_BYTES + size(AuditRecord(big, big, "", "setting"))),
         "revocations": limits.REVOCATIONS_MAX * size((label, big)),
+        "origins": limits.ORIGINS_MAX * size(Origin(history, big, history, history)),
     }
     assert set(sections) == set(CONTENT)
     framing = 1.01  # less than 32 bytes per 64 KiB

@@ -4,11 +4,12 @@ import itertools
 
 import pytest
 
-from discovery.base import feature_levels
+from discovery.base import feature_levels, limits
 from discovery.base.access import host_tokens, token_lifecycle
 from discovery.base.command import (
     DropToken,
     Failure,
+    Note,
     Put,
     PutToken,
     ReplaceToken,
@@ -20,8 +21,8 @@ from discovery.base.command import (
 )
 from discovery.base.model import Token
 from discovery.base.reserved_keys import core_keys
+from discovery.cluster.store import Store
 from discovery.cluster.store.recovery import with_new_history
-from discovery.cluster.store.tables import lineage
 
 EDGE = "joined-edge-e1"
 _histories = (f"h{number}" for number in itertools.count())
@@ -53,7 +54,7 @@ def secrets(log):
 
 
 def owns(log, saved):
-    return saved.head.history in lineage.own_histories(log.store.audit, log.store.history)
+    return saved.head.history in log.store.lineage().own_histories(log.store.history)
 
 
 @pytest.fixture
@@ -92,7 +93,7 @@ def test_backup_of_a_clone_is_foreign_again_after_an_undo(production, clone):
     wrong = clone.store.snapshot()
     assert not owns(production, wrong)
     replaced = restore(production, wrong)
-    assert lineage.replaced_by(production.store.audit, production.store.history) == "production"
+    assert production.store.lineage().replaced_by(production.store.history) == "production"
     restore(production, replaced, is_undo=True)
     assert owns(production, replaced)
     assert not owns(production, wrong)
@@ -148,3 +149,56 @@ def test_source_and_undo_need_their_feature_level(production):
     production(Stage(5, 0, b"", 0, True))
     assert isinstance(production(Switch(5, 1, "next", 0, 0, True, "production", True)), Failure)
     assert isinstance(production(Switch(5, 1, "next", 0, 0, True)), Written)
+
+
+def push_out_the_audit_records(log, monkeypatch):
+    """Let the operator who ran the restores fill the audit trail."""
+    monkeypatch.setattr(limits, "AUDIT_RECORDS_MAX", 16)
+    for number in range(64):
+        log(Note("cluster", "changed", f"setting-{number}"))
+    assert "restored" not in {record.action for record in log.store.audit.records(["cluster"])}
+
+
+@pytest.mark.parametrize("level", [feature_levels.FLOOR, feature_levels.LEVEL])
+def test_ancestry_outlasts_the_audit_trail_a_restart_and_a_rebuild(new_log, monkeypatch, level):
+    log = new_log()
+    log.level = level
+    log(StartHistory("production"))
+    first = log.store.snapshot()
+    restore(log, first)
+    log.store = with_new_history(log.store, "recovered", log.time_ms)
+
+    log.level = feature_levels.LEVEL
+    push_out_the_audit_records(log, monkeypatch)
+    log.store = Store.load(log.store.snapshot().chunks())
+    assert owns(log, first)
+
+    rebuilt = new_log()
+    restore(rebuilt, log.store.snapshot())
+    assert owns(rebuilt, first)
+
+
+def test_backup_of_the_previous_release_brings_its_ancestry(new_log, monkeypatch):
+    old = new_log()
+    old.level = feature_levels.FLOOR
+    old(StartHistory("production"))
+    first = old.store.snapshot()
+    restore(old, first)
+    assert old.store.snapshot().level() == feature_levels.FLOOR
+
+    rebuilt = new_log()
+    restore(rebuilt, old.store.snapshot())
+    push_out_the_audit_records(rebuilt, monkeypatch)
+    assert owns(rebuilt, first)
+
+
+def test_table_keeps_the_newest_origins(production, monkeypatch):
+    monkeypatch.setattr(limits, "ORIGINS_MAX", 3)
+    replaced = [restore(production, production.store.snapshot()) for _ in range(5)]
+    assert [owns(production, each) for each in replaced] == [False, False, True, True, True]
+
+
+def test_audit_record_makes_no_ancestor(production, clone):
+    wrong = clone.store.snapshot()
+    production(Note("cluster", "restored", "production", f"backup of revision 1 of history {wrong.head.history}"))
+    assert not owns(production, wrong)

@@ -11,6 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from discovery.cluster.store.snapshot import backup, wrappers
 from discovery.integrations.consul.protocol import snapshot_archive
 
 
@@ -48,8 +49,8 @@ async def test_saved_snapshot_has_consuls_checksums_and_restores(client: Any) ->
         (archive(meta_json=b"{}"), "no state.bin"),
         (archive(meta_json=bytes(2**21)), "bytes besides state.bin"),
         (archive(state_bin=b"discovery-snapshot ")[:-4], "truncated"),
-        (gzip.compress(b"x" * 1024), "not a tar file"),
-        (b"plain text", "cannot decompress"),
+        (gzip.compress(b"x" * 1024), "not a discovery snapshot"),
+        (b"plain text", "not a discovery snapshot"),
         (b"", "truncated"),
     ],
     ids=["consul", "no state", "padding", "cut", "no tar", "no gzip", "empty"],
@@ -64,8 +65,7 @@ async def test_invalid_snapshot_changes_nothing(client: Any, body: bytes, text: 
 @settings(derandomize=True, deadline=None, max_examples=50)
 @given(st.binary(max_size=1100), st.sampled_from([1, 512, 2000]), st.sampled_from([3, 512, 2**20]))
 def test_state_survives_any_chunking(part: bytes, repeats: int, step: int) -> None:
-    packed = b"".join(snapshot_archive.pack(lambda: [part] * repeats, 5, 1, 0))
-    unpacker = snapshot_archive.Unpacker()
-    state = [chunk for start in range(0, len(packed), step) for chunk in unpacker.push(packed[start : start + step])]
-    unpacker.finish()
-    assert b"".join(state) == part * repeats
+    state = [backup.MAGIC, *[part] * repeats]
+    packed = b"".join(snapshot_archive.pack(lambda: state, 5, 1, 0))
+    blocks = (packed[start : start + step] for start in range(0, len(packed), step))
+    assert b"".join(wrappers.unwrap(blocks)) == b"".join(state)
