@@ -267,6 +267,15 @@ groups:
           action: Run discovery status, which names the cause and the remedy.
           page: docs/recovery.md#have-a-backup
 
+      - alert: DiscoveryBackupCopyFails
+        expr: discovery_backup_copy_failing == 1
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "The backups of {{ $labels.instance }} do not leave its host"
+          action: Run discovery status, which says how backup.copy_command has ended, and where its output is.
+          page: docs/recovery.md#copy-backups-off-the-host
+
       - alert: DiscoveryHttpFails
         expr: |
           sum by (job, instance) (rate(discovery_http_requests_total{route!="readyz", status=~"5.."}[5m]))

@@ -60,8 +60,8 @@ class Option(msgspec.Struct, frozen=True):
     Args:
         key: the name in the TOML file, such as ``dns.ttl``.
         group: one of :data:`GROUPS`.
-        metavar: the placeholder for its value in ``--help``. ``TIME``, ``FILE``, ``DIR``, ``NAME=FILE`` and ``IP:PORT``
-            also select the grammar in :mod:`discovery.base.config.spelling`.
+        metavar: the placeholder for its value in ``--help``. ``TIME``, ``FILE``, ``DIR``, ``NAME=FILE``, ``IP:PORT``
+            and ``COMMAND`` also select the grammar in :mod:`discovery.base.config.spelling`.
         short: replaces the key in the preferred flag and variable (``--http`` for ``http.listen``).
         default_note: describes a default that is computed at start-up.
         takes_several: whether a text may be repeated or given as a list. Its values are then joined by commas.
@@ -132,6 +132,9 @@ OPTIONS: Final[tuple[Option, ...]] = (
     Option("backup.interval", "integer", BACKUPS, "TIME", "Time between scheduled backups, such as 30m or 1d"),
     Option("backup.keep", "integer", BACKUPS, "N", "Number of scheduled backups to keep"),
     Option("backup.max_mib", "integer", BACKUPS, "N", "Total size of this node's backups, in MiB"),
+    Option("backup.copy_command", "text", BACKUPS, "COMMAND",
+           "Command that copies each new backup off this host, such as: rclone copy {file} remote:path"),
+    Option("backup.copy_timeout", "integer", BACKUPS, "TIME", "Time after which that command is killed and run again"),
     Option("networks", "lists", DNS, "NAME=CIDR",
            "Address range of a named network. Clients in it receive the addresses registered on that network",
            short="network"),
@@ -373,12 +376,14 @@ class Checks(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Backup(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Section ``[backup]``: scheduled backups. ``interval`` is in seconds."""
+    """Section ``[backup]``: scheduled backups. ``interval`` and ``copy_timeout`` are in seconds."""
 
     dir: str = ""
     interval: int = 3600
     keep: int = 48
     max_mib: int = 1024
+    copy_command: str = ""
+    copy_timeout: int = 600
 
 
 class Xds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -502,5 +507,7 @@ class RawConfig:
 
 def config_error(origin: str, rule: str, key: str = "", value: Any = None) -> ConfigError:
     """Build a configuration error from the source, the violated rule and the offending value."""
+    if key in BY_KEY and BY_KEY[key].metavar == "COMMAND":
+        value = None  # it may hold a credential, and the error of a reload reaches `discovery status`
     suffix = "" if value is None else f" (got {value!r})"
     return ConfigError(f"{origin}: {rule}{suffix}", (FieldError(key or origin, rule, value),))

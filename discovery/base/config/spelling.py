@@ -1,6 +1,7 @@
 """Convert the spellings of an option's value, from any source, to the one form that :class:`Config` holds."""
 
 import os
+import shlex
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import Any, Final
@@ -36,8 +37,11 @@ def _value(option: Option, value: Any, raw: RawConfig) -> Any:
         if option.kind == "lists":
             return {name: list(_items(option, item, raw)) for name, item in table.items()}
         return {name: _scalar(option, item, raw) for name, item in table.items()}
-    if option.takes_several and isinstance(value, list | tuple) and all(isinstance(item, str) for item in value):
+    are_texts = isinstance(value, list | tuple) and all(isinstance(item, str) for item in value)
+    if are_texts and option.takes_several:
         value = ",".join(value)
+    elif are_texts and option.metavar == "COMMAND":
+        value = shlex.join(value)
     if isinstance(value, list):
         if len(value) != 1:
             raw.reject(option.key, f"takes one value, not a list of {len(value)}")

@@ -19,7 +19,7 @@ import msgspec
 
 from discovery.base import feature_levels, limits, model
 from discovery.base.access.acl import ANONYMOUS, INHERIT, READ_SERVICES
-from discovery.base.config import cluster_secret, static_names, upstreams
+from discovery.base.config import cluster_secret, copy_command, static_names, upstreams
 from discovery.base.config.addresses import (
     HOST_NAME,
     PEER_RULE,
@@ -330,6 +330,7 @@ def _check_ranges(config: Config, raw: RawConfig) -> None:
         ("backup.interval", config.backup.interval, 1, limits.BACKUP_INTERVAL_S_MAX),
         ("backup.keep", config.backup.keep, 1, limits.BACKUP_KEEP_MAX),
         ("backup.max_mib", config.backup.max_mib, 1, limits.BACKUP_MIB_MAX),
+        ("backup.copy_timeout", config.backup.copy_timeout, 1, limits.BACKUP_INTERVAL_S_MAX),
         ("tls.cert_lifetime", config.tls.cert_lifetime, CERT_LIFETIME_S_MIN, CERT_LIFETIME_S_MAX),
         ("dns.workers", config.dns.workers, 1, limits.DNS_WORKERS_MAX),
         ("dns.linger", config.dns.linger, 0, limits.DNS_LINGER_S_MAX),
@@ -366,12 +367,20 @@ def _check_services_dir(config: Config, raw: RawConfig) -> None:
 
 
 def _check_backup(config: Config, raw: RawConfig) -> None:
-    for key, path in (("restore", config.restore), ("backup.dir", config.backup.dir)):
-        if path and config.edge.follow:
+    for key in ("restore", "backup.dir", "backup.copy_command"):
+        if value_of(config, key) and config.edge.follow:
             raw.reject(key, "is not supported on an edge; set it on a node")
-    for key in ("backup.interval", "backup.keep", "backup.max_mib"):
+    for key in ("backup.interval", "backup.keep", "backup.max_mib", "backup.copy_timeout"):
         if key in raw.origins and config.edge.follow:
             raw.reject(key, "is not supported on an edge; set it on a node")
+
+
+def _check_copy_command(config: Config, raw: RawConfig) -> None:
+    if config.backup.copy_command:
+        try:
+            copy_command.parse(config.backup.copy_command)
+        except inputs.InvalidValue as error:
+            raw.reject("backup.copy_command", str(error))
 
 
 # Networks
@@ -623,6 +632,7 @@ _RULES: Final[tuple[Callable[[Config, RawConfig], None], ...]] = (
     _check_max_stale,
     _check_service_ttl,
     _check_backup,
+    _check_copy_command,
     _check_services_dir,
     _check_cidrs,
     _check_client_networks,

@@ -333,7 +333,7 @@ def _backup_advice(layout: Layout) -> str:
         f"Each node keeps hourly backups in {layout.backups}. They are lost with its disk, and lack the CA key.\n"
         "Save these two files, and keep them away from the nodes:\n"
         f"  {save_ca}\n"
-        "  discovery snapshot save last.snapshot    # repeat this regularly"
+        "  discovery snapshot save last.snapshot    # repeat this regularly, or set backup.copy_command"
     )
 
 

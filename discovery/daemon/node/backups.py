@@ -28,6 +28,7 @@ from discovery.cluster.store import Store
 from discovery.cluster.store.snapshot import backup
 from discovery.cluster.store.snapshot.writer import Snapshot
 from discovery.daemon.node import backup_files
+from discovery.daemon.node.backup_copies import BackupCopies
 from discovery.daemon.node.backup_files import File
 
 logger: Final = logging.getLogger(__name__)
@@ -51,6 +52,7 @@ class Backups:
     """The backups of one node. ``clock`` returns Unix time in seconds."""
 
     def __init__(self, registry: Registry, config: Config, clock: Callable[[], float] = time.time) -> None:
+        self.copies: Final = BackupCopies(config)
         self._registry = registry
         self._config = config
         self._directory = Path(config.backup.dir or Path(config.data_dir, backup_files.DIRECTORY))
@@ -121,8 +123,11 @@ class Backups:
             history = snapshot.head.history
             self._past = self._registry.store.lineage().lived_histories(history)
             file = await asyncio.to_thread(self._write, snapshot, is_replaced=False)
-            await asyncio.to_thread(self._prune, history, file.size)
-            await self._list(history)
+            try:
+                await asyncio.to_thread(self._prune, history, file.size)
+                await self._list(history)
+            finally:  # only now, because the schedule must have seen a file that the command moves away
+                self.copies.add(self._path(file))
         self._has_written = True
 
     def samples(self) -> Iterator[Sample]:

@@ -140,8 +140,8 @@ class Node:
             self._xds = self._mounted.xds(registry, config, self._frontend.local_token, self._own.agent.position)
 
         registry.samples += [self._certificates.samples, self._checks.samples, self._backups.samples]
-        registry.samples.append(self._vitals.samples)
-        registry.conditions.append(self._vitals.conditions)
+        registry.samples += [self._vitals.samples, self._backups.copies.samples]
+        registry.conditions += [self._vitals.conditions, self._backups.copies.conditions]
         own = (self._bootstrap, self._backups, self._ports, control, self._certificates, self._client_files, self._host)
         parts = (*own, reconciler.files, registry.agents.wall_clock, self._host_monitor)
         registry.conditions += [part.conditions for part in parts]
@@ -194,6 +194,7 @@ class Node:
         self._tasks.spawn("bootstrap", self._bootstrap.run())
         self._tasks.spawn("edges after a rebuild", self._bootstrap.watch_edges())
         self._tasks.spawn("backups", self._backups.run())
+        self._tasks.spawn("backup copies", self._backups.copies.run())
         if self._self_registration is not None:
             self._tasks.spawn("self-registration", self._self_registration.run())
 

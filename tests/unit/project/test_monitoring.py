@@ -111,6 +111,7 @@ CASES: Final[dict[str, tuple[dict[str, Mapping[str, str]], set[str]]]] = {
     "export is down": ({"n1": {"discovery_sync_export_up": "0x30"}}, {"SyncIncomplete"}),
     "no leader": (on(NODES, {"discovery_raft_leader_known": "0x30"}), {"NoLeader"}),
     "backup fails": ({"n2": {"discovery_backup_failing": "1x30"}}, {"BackupFails"}),
+    "backup copy fails": ({"n2": {"discovery_backup_copy_failing": "1x30"}}, {"BackupCopyFails"}),
     "backup hangs": ({"n2": {"discovery_backup_overdue_seconds": "600+60x30"}}, {"BackupFails"}),
     "one node has no leader": ({"n2": {"discovery_raft_leader_known": "0x30"}}, {"NodeWithoutLeader"}),
     "one is gone": (

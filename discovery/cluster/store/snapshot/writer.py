@@ -240,7 +240,9 @@ class Snapshot:
 
     def content(self) -> Iterator[bytes]:
         """Yield the ``CONTENT`` sections for a backup, in frames of about 64 KiB."""
-        sections = self._sections(ordered=False) | {"departures": self._dated_departures(), "origins": self._descents()}
+        sections = self._sections(ordered=False)
+        sections["departures"] = self._dated_departures()
+        sections["origins"] = self._descents()
         return _framed_sections({section: sections[section] for section in CONTENT})
 
     def has_content_of(self, other: Snapshot) -> bool:

@@ -240,6 +240,7 @@ def test_retention_keeps_the_limit_the_undo_and_the_latest_regular_backup(seed):
         ({"restore": ""}, "--restore: must not be empty"),
         ({"backup_keep": "0"}, "--backup-keep: must be 1"),
         ({"backup_interval": "0"}, "--backup-interval: must be 1"),
+        ({"backup_copy_timeout": "0"}, "--backup-copy-timeout: must be 1"),
         ({"backup_max_mib": "0"}, "--backup-max-mib: must be 1"),
         ({"backup_keep": "1", "follow": ("http://127.0.0.1:8500",)}, "not supported on an edge"),
         ({"backup_dir": "b", "follow": ("http://127.0.0.1:8500",)}, "not supported on an edge"),
