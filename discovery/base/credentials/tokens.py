@@ -58,6 +58,11 @@ def matches(token: Token, secret: str) -> bool:
     return hmac.compare_digest(token.digest, digest(secret))
 
 
+def local_name(node: str) -> str:
+    """Return the name of a host's local token. The names of replicated tokens cannot contain @."""
+    return f"operator@{node}"
+
+
 def write_local_token(directory: Path, node: str) -> Token:
     """Write a new local token to the data directory, replacing the previous one.
 
@@ -69,7 +74,7 @@ def write_local_token(directory: Path, node: str) -> Token:
     Raises:
         OSError: the file cannot be written, and holds no token.
     """
-    text, token = generate(f"operator@{node}", ("operate",))  # names of replicated tokens cannot contain @
+    text, token = generate(local_name(node), ("operate",))
     try:
         atomic_file.write(directory / FILE, f"{text}\n".encode(), temporary=directory / f"{FILE}.new", durable=False)
     except OSError:

@@ -3,50 +3,45 @@
 import contextlib
 import itertools
 import os
-import re
 import shutil
 import socket
 import sys
-import time
-from collections.abc import Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Sequence
 from datetime import timedelta
 from typing import Final, cast
 from urllib.parse import urlsplit
 
 import click
 import msgspec
-lazy from prometheus_client.parser import text_string_to_metric_families  # slow to import
 
 from discovery.api.schema.responses.agents import Agents, AgentView
-from discovery.api.schema.responses.cluster import Cluster, Member, Quotas
+from discovery.api.schema.responses.cluster import Cluster, Member
 from discovery.api.schema.responses.holds import Holds
 from discovery.api.schema.responses.outages import Outages
-from discovery.api.schema.responses.problems import ProblemView
 from discovery.api.schema.responses.projects import ProjectList
 from discovery.api.schema.responses.settings import SettingsView
 from discovery.api.schema.responses.syncs import Syncs
-from discovery.api.schema.responses.tokens import Tokens, TokenView
 from discovery.base import limits
-from discovery.base.access import host_tokens
+from discovery.base.access import host_tokens, join_token
 from discovery.base.errors import ConfigError
 from discovery.base.naming.environments import namespace_in
 from discovery.base.retry import server_list
 from discovery.base.system import dns_probe, threads
 from discovery.base.text import brief
 from discovery.base.traffic.reach import CONTAINER_ID
+from discovery.cli.admin import node_probes
 from discovery.cli.admin.cluster import edge_table, fetch_agents, is_edge_without_leader
 from discovery.cli.common import cluster_status, decoding, options, output
 from discovery.cli.common.command import Command
 from discovery.cli.explain import holds, suspects
+from discovery.cli.explain.cluster import security
 from discovery.cli.explain.cluster.diagnosis import diagnose, summarize
-from discovery.cli.explain.cluster.facts import ClusterFacts, Finding, NodeReport, Samples
+from discovery.cli.explain.cluster.facts import ClusterFacts, Finding, NodeReport
 from discovery.cli.explain.obstacles import Fleet
 from discovery.cli.setup.layout import default_layout
 from discovery.cli.setup.resolver import DROP_IN as RESOLVER_DROP_IN
-from discovery.client.http import API, Client, Response, Unreachable
+from discovery.client.http import API, Client, Response
 from discovery.client.instance import Instance
-from discovery.client.protocol import CONNECT_TIMEOUT_S
 lazy from discovery.api.schema.responses.instances import Instances  # only a cluster with containers needs it
 lazy from discovery.base.config.loader import load
 lazy from discovery.cli.setup import containers  # it is slow to load
@@ -54,10 +49,8 @@ lazy from discovery.cli.setup.firewall import check  # they are slow to load
 lazy from discovery.cli.setup.firewall.check import Blocked
 lazy from discovery.cli.setup.resolver import setting  # it is slow to load
 
-PATH: Final = f"{API}cluster"
 NODE_TIMEOUT_S: Final = 3.0  # per request, so that a hung node does not delay the report
 HANDSHAKE_TIMEOUT_S: Final = 1.0  # for TCP alone, and only once the edge has given up on the nodes
-CONNECTIONS_PER_MEMBER: Final = 5  # a load balancer that chooses at random then rarely misses one
 ROWS_MAX: Final = 20  # services or hosts in the text; --json has more
 INSTANCE_PAGES_MAX: Final = 10
 FIREWALL_REMEDY: Final = "run the firewall commands below; --json has them in firewall_commands"
@@ -81,7 +74,6 @@ Exit codes: 0 the cluster itself works, with or without advice; 1 there is a pro
 \b
 During a rolling upgrade:
   discovery upgrade && discovery status && echo "continue with the next node\""""
-TOKENS_DUE: Final = re.compile(rb"^discovery_(?:tokens_expiring|token_old_secrets) [1-9]", re.M)
 
 
 @click.command(cls=Command, epilog=EPILOG)
@@ -116,7 +108,7 @@ def _best_facts(client: Client) -> ClusterFacts:
         cluster = decoding.decode(response, Cluster)
         if _is_isolated_edge(cluster, response.server, configured):
             nodes = [NodeReport(each.id, each.http, "timed out") for each in cluster.members]
-            nodes.append(_probe_node(cluster.node, response.server, token, timeout_s))
+            nodes.append(node_probes.probe_node(cluster.node, response.server, token, timeout_s))
             facts = ClusterFacts(cluster, nodes, responses={"cluster": response})
             if facts.cut_off_edge:
                 return _with_holds(facts, response.server, token, timeout_s)
@@ -131,7 +123,7 @@ def _with_refusing_edge(facts: ClusterFacts, server: str, token: str, timeout_s:
     """Add the client's first server if it is an edge that does not follow the nodes. They cannot report that."""
     if any(node.url == server for node in facts.nodes):
         return facts
-    report = _probe_node("", server, token, timeout_s)
+    report = node_probes.probe_node("", server, token, timeout_s)
     return msgspec.structs.replace(facts, refusing_edge=report) if report.is_refusing_edge else facts
 
 
@@ -215,7 +207,7 @@ def _collect_facts(own: Response, token: str, timeout_s: float, balancer: str = 
     """Collect the facts from the node whose status is ``own``. If it has no leader but another does, use the other."""
     cluster = decoding.decode(own, Cluster)
     server = own.server
-    nodes = _probe_members(cluster, server, token, timeout_s, balancer)
+    nodes = node_probes.probe_members(cluster, server, token, timeout_s, balancer)
     if not cluster.leader:
         for report in nodes:
             if report.response and report.cluster and report.cluster.leader:
@@ -234,7 +226,7 @@ def _collect_facts(own: Response, token: str, timeout_s: float, balancer: str = 
         listing = decoding.decode_optional(responses["agents"], Agents)
         all_agents = listing.agents if listing else []
         lists_tokens = all_agents and token and not host_tokens.is_of_edge(token)  # an edge's token may not
-        tokens = _fetch_tokens(node) if lists_tokens else ()
+        tokens = node_probes.fetch_tokens(node) if lists_tokens else ()
         syncs = decoding.read_optional(node, f"{API}syncs", Syncs)
         responses["outages"] = decoding.get_optional(node, f"{API}outages")
         outages = decoding.decode_optional(responses["outages"], Outages)
@@ -245,7 +237,7 @@ def _collect_facts(own: Response, token: str, timeout_s: float, balancer: str = 
         if fleet.has_private_projects:
             settings = decoding.read_optional(node, f"{API}settings", SettingsView)
 
-    name_servers = dns_probe.name_servers(_agents_to_query(cluster, all_agents, balancer))
+    name_servers = dns_probe.name_servers(_agents_to_query(probed, all_agents, server, balancer))
     facts = ClusterFacts(
         cluster=cluster,
         nodes=nodes,
@@ -270,11 +262,14 @@ def _with_holds(facts: ClusterFacts, server: str, token: str, timeout_s: float) 
     return msgspec.structs.replace(facts, holds=decoding.decode_optional(response, Holds), responses=responses)
 
 
-def _agents_to_query(cluster: Cluster, agents: Sequence[AgentView], balancer: str) -> list[AgentView]:
+def _agents_to_query(facts: ClusterFacts, agents: Sequence[AgentView], server: str, balancer: str) -> list[AgentView]:
     """Return the agents whose name servers should answer this host."""
-    down = {member.id for member in cluster.members if not member.alive}  # these are reported anyway
+    down = {member.id for member in facts.members if not member.alive}  # these are reported anyway
     running = [agent for agent in agents if agent.name not in down]
-    if balancer:  # it passes on the nodes' API, but not their DNS
+    urls = [node.url for node in facts.reachable]
+    is_only_through_server = len(urls) > 1 and set(urls) == {server}
+    is_outside_kubernetes = facts.pod is not None and not any(map(join_token.is_pod_address, urls))
+    if balancer or is_only_through_server or is_outside_kubernetes:  # only the nodes' API is passed on, not their DNS
         running = [agent for agent in running if agent.role != "node"]
     # Nodes come first, because a finding names only the first few.
     return sorted(running, key=lambda agent: agent.role != "node")
@@ -287,102 +282,6 @@ def _fetch_ready_instances(node: Client) -> list[Instance]:
     )
     views = [each for page in itertools.islice(pages, INSTANCE_PAGES_MAX) for each in page.instances]
     return list(map(Instance.from_json, msgspec.to_builtins(views)))
-
-
-def _probe_members(cluster: Cluster, server: str, token: str, timeout_s: float, balancer: str) -> list[NodeReport]:
-    """Probe all members. The node that responded first, possibly an edge, is probed at the URL known to work."""
-
-    def probe(member: Member) -> NodeReport:
-        url = server if member.id == cluster.node else member.http
-        return _probe_node(member.id, url, token, timeout_s)
-
-    if balancer:
-        reports = _probe_through(balancer, cluster.members, token, timeout_s)
-    else:
-        with ThreadPoolExecutor(limits.PEERS_MAX) as pool:
-            reports = list(pool.map(probe, cluster.members))
-    if cluster.node not in [report.id for report in reports]:
-        # An edge comes last: if the members have timed out because of a new cut, it has noticed the cut by now.
-        reports.append(_probe_node(cluster.node, server, token, timeout_s))
-    return reports
-
-
-def _probe_through(balancer: str, members: Sequence[Member], token: str, timeout_s: float) -> list[NodeReport]:
-    """Probe the members through a load balancer, which chooses a node for each connection."""
-    ids = [member.id for member in members]
-    found: dict[str, NodeReport] = {}
-    reason = f"no connection to {balancer} has led to it"
-    started = time.monotonic()
-    with ThreadPoolExecutor(limits.PEERS_MAX) as pool:
-        for _ in range(CONNECTIONS_PER_MEMBER):
-            for report in pool.map(lambda _: _probe_node("", balancer, token, timeout_s), ids):
-                if report.error:
-                    reason = report.error
-                else:
-                    found[report.id] = report
-            patience_s = timeout_s if found else min(timeout_s, CONNECT_TIMEOUT_S)  # it may be cut off itself
-            if found.keys() >= set(ids) or time.monotonic() - started >= patience_s:
-                break
-    return [found.get(id) or NodeReport(id, balancer, reason, is_missed=bool(found)) for id in ids]
-
-
-def _probe_node(id: str, url: str, token: str, timeout_s: float) -> NodeReport:
-    """Return the report of a node. With an empty ``id``, any node may respond."""
-    if not url:
-        return NodeReport(id, error="its API address is unknown")
-    try:
-        with Client([url], token, timeout_s) as node:
-            ready = node.send("GET", "/readyz", failover_on=frozenset())
-            response = node.get(PATH)
-            metrics = node.get("/metrics?per_service=false")  # those would be thousands of lines to parse
-            cluster = msgspec.json.decode(response.body, type=Cluster) if response.ok else None
-            can_list = not (cluster and is_edge_without_leader(cluster))
-            has_quotas = b"discovery_quota_limit" in metrics.body
-            quotas = decoding.read_optional(node, f"{API}quotas", Quotas) if can_list and has_quotas else None
-            tokens = _fetch_tokens(node) if can_list and TOKENS_DUE.search(metrics.body) else ()
-    except (Unreachable, ValueError) as error:  # ValueError: the server is not a discovery node
-        return NodeReport(id, url, str(error).rpartition("\n")[2].strip())
-    id = id or ready.headers.get("x-registry-node", "")
-    if cluster and cluster.node != id and "//127." in url:
-        return NodeReport(id, url, f"{url} is a loopback address, reachable only on that node's host")
-    return NodeReport(
-        id,
-        url,
-        readiness_failures=_readiness_failures(ready),
-        cluster=cluster,
-        metrics=_parse_metrics(metrics.body.decode(errors="replace")) if metrics.ok else {},
-        error_status=next((reply.status for reply in (response, metrics) if not reply.ok), 0),
-        now=time.time(),
-        quotas=quotas.quotas if quotas else (),
-        tokens=tokens,
-        response=response,
-    )
-
-
-def _fetch_tokens(node: Client) -> Sequence[TokenView]:
-    listing = decoding.read_optional(node, f"{API}tokens", Tokens, limit=10000)
-    return listing.tokens if listing else ()
-
-
-def _readiness_failures(ready: Response) -> tuple[tuple[str, str], ...]:
-    if ready.ok:
-        return ()
-    try:
-        problem = msgspec.json.decode(ready.body, type=ProblemView)
-    except ValueError:  # such as the page of a proxy
-        return (("readyz", f"HTTP status {ready.status}"),)
-    if not problem.errors:
-        return (("readyz", problem.detail or problem.title),)
-    return tuple((fault.field, fault.rule) for fault in problem.errors)
-
-
-def _parse_metrics(text: str) -> Samples:
-    samples: dict[str, list[tuple[Mapping[str, str], float]]] = {}
-    with contextlib.suppress(ValueError):  # such as the page of a proxy
-        for family in text_string_to_metric_families(text):
-            for sample in family.samples:
-                samples.setdefault(sample.name, []).append((sample.labels, sample.value))
-    return samples
 
 
 # Output
@@ -404,6 +303,7 @@ def _to_json(facts: ClusterFacts, findings: Sequence[Finding], firewall_commands
         "missing": [{"field": name, "rule": detail} for name, detail in responder.readiness_failures],
         "backup_age_seconds": _backup_ages(facts),
         "agents": agents,
+        "unchecked_nodes": facts.unchecked_nodes,
         "failed_hosts": facts.failed_hosts,
         "failed_name_servers": [
             {"host": server.host, "address": server.address, "reason": reason}
@@ -422,7 +322,7 @@ def _format_status(facts: ClusterFacts, findings: Sequence[Finding], firewall_co
         parts.append("\n".join(map(_format_finding, findings)))
     if firewall_commands:
         parts.append("\n  ".join(["For this host's firewall, run:", *firewall_commands]))
-    parts += [*_format_failed_hosts(facts), *_format_holds(facts), *_node_table(facts)]
+    parts += [*_format_unchecked(facts), *_format_failed_hosts(facts), *_format_holds(facts), *_node_table(facts)]
     parts += edge_table(facts.agents, has_leader=facts.has_leader)
 
     cluster = facts.cluster
@@ -433,9 +333,19 @@ def _format_status(facts: ClusterFacts, findings: Sequence[Finding], firewall_co
         ("revision", cluster.revision),
         ("history", cluster.history),
         ("level", cluster.level or None),
-        ("backup", _newest_backup(facts)),
     ]
+    if facts.bootstrapped:  # nodes without data report no age, even if they have backups
+        pairs.append(("backup", _newest_backup(facts)))
     return "\n\n".join([*parts, output.fields(pairs)])
+
+
+def _format_unchecked(facts: ClusterFacts) -> list[str]:
+    """Say what a node's own token cannot check. That is no finding, because nothing is wrong with the cluster."""
+    if not (facts.unchecked_nodes and facts.bootstrapped):
+        return []
+    names = brief(facts.unchecked_nodes)
+    note = f"not checked: the certificates and disks of {names}, because this token works only on {facts.cluster.node}"
+    return [f"{output.row([note])}\n{output.row([f'-> {security.cluster_token_remedy(facts)}'])}"]
 
 
 def _format_outages(facts: ClusterFacts) -> list[str]:

@@ -721,13 +721,17 @@ def inspect_host(facts: Facts, resolver: Resolver, timeout_s: float = LOOKUP_TIM
     namespace, service = OWN_SERVICE
     nodes_name = f"{service}.{namespace}.svc.{facts.zone}"
     control = f"consul.service.{target.consul_zone}" if target.consul_zone else nodes_name
+    conf = resolv_conf.parse(text, os.environ)
+    # A pod with another dnsPolicy has the variable too, but not the search domains of Kubernetes.
+    is_in_pod = "KUBERNETES_SERVICE_HOST" in os.environ and any(each.startswith("svc.") for each in conf.search)
+    pod = facts.pod
     names = {
+        "dns_service": f"{pod.dns_service}.{pod.namespace}.{pod.domain}" if pod and is_in_pod else "",
         "name": target.name if has_addresses else "",
         "short": target.typed if has_addresses else "",
         "control": "" if target.kind == "outside" else f"{control}.",
     }
     lookups = _look_up([name for name in names.values() if name], resolver, timeout_s)
-    conf = resolv_conf.parse(text, os.environ)
     control_lookup = lookups.get(names["control"])
     has_failed = control_lookup is not None and not control_lookup.addresses
 
@@ -735,8 +739,9 @@ def inspect_host(facts: Facts, resolver: Resolver, timeout_s: float = LOOKUP_TIM
     known = dns_probe.name_servers(facts.agents)
     members = facts.cluster.members if facts.cluster else []
     external = server_list.external_urls(server_list.entries(members))
-    own_edge = tuple(server for server in known if external and server.is_local and server.host not in nodes)
+    own_edge = tuple(server for server in known if (external or pod) and server.is_local and server.host not in nodes)
     may_use_nodes = not own_edge and facts.server not in external  # a load balancer passes on only the API
+    may_use_nodes &= pod is None  # only CoreDNS sends queries to pods
     servers = []
     for server in known:
         may_be_behind_stub = server.is_local or (may_use_nodes and server.host in nodes)
@@ -752,6 +757,8 @@ def inspect_host(facts: Facts, resolver: Resolver, timeout_s: float = LOOKUP_TIM
         control=control_lookup,
         dns_failures=tuple(dns_probe.failures(servers, timeout_s).items()),
         own_edge=own_edge,
+        is_in_pod=is_in_pod,
+        dns_service=lookups.get(names["dns_service"]),
     )
 
 

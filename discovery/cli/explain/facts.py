@@ -17,6 +17,7 @@ from discovery.api.schema.responses.rivals import RivalView
 from discovery.api.schema.responses.selection import Selection, SelectionOutcome
 from discovery.api.schema.responses.services import ServiceView, SiteCount
 from discovery.base.conditions import Condition
+from discovery.base.kubernetes import node_pods
 from discovery.base.model import in_force
 from discovery.base.reserved_keys.overlay_blocks import OverlayHosts
 from discovery.base.service_settings import RULES
@@ -81,6 +82,8 @@ class HostResolver:
         control: the lookup of a name in the same zone that always resolves, that of the cluster's nodes.
         dns_failures: the cluster's name servers that it may use and that do not answer, each with the reason.
         own_edge: the name servers of this host's edge, if it should use those because it may not reach the nodes.
+        is_in_pod: this is a pod that uses the DNS of its Kubernetes cluster.
+        dns_service: in such a pod, the lookup of the Service for DNS, if the nodes are pods too.
     """
 
     nameservers: tuple[str, ...] = ()
@@ -91,6 +94,8 @@ class HostResolver:
     control: Lookup | None = None
     dns_failures: tuple[tuple[NameServer, str], ...] = ()
     own_edge: tuple[NameServer, ...] = ()
+    is_in_pod: bool = False
+    dns_service: Lookup | None = None
 
 
 @dataclass
@@ -221,6 +226,12 @@ class Facts:
     def active_host(self) -> str | None:
         """That setting of the service."""
         return in_force(self.service.active_host) if self.service else None
+
+    @property
+    def pod(self) -> node_pods.NodePod | None:
+        """The first node's pod, if the nodes run in Kubernetes."""
+        members = self.cluster.members if self.cluster else []
+        return node_pods.first(member.raft for member in members)
 
     @property
     def has_leader(self) -> bool:

@@ -1,5 +1,6 @@
 """Decide whether this host's resolver reaches the cluster and gives the same answer. No I/O."""
 
+import shlex
 from collections.abc import Iterable, Iterator
 from typing import Final
 
@@ -120,13 +121,14 @@ def _differs(facts: Facts, lookup: Lookup, ours: set[str]) -> Finding:
         message = f"For {lookup.name}, this host's resolver {result}, but the cluster {expected}."
         remedy = f"Forward {facts.target.zone or lookup.name} to the cluster too, in the same way as {facts.zone}."
         return Finding("warning", "resolver_zone", message, remedy)
-    return Finding(
-        "warning",
-        "resolver_differs",
-        f"For {lookup.name}, this host's resolver {result}, but the cluster {expected}.",
+    remedy = (
         "Wait for the DNS TTL or flush the cache (resolvectl flush-caches). Check /etc/hosts, the hosts line of "
-        "/etc/nsswitch.conf, and that every nameserver in /etc/resolv.conf reaches the cluster.",
+        "/etc/nsswitch.conf, and that every nameserver in /etc/resolv.conf reaches the cluster."
     )
+    if facts.host and facts.host.is_in_pod:
+        remedy = "Wait for the DNS TTL and the cache of CoreDNS. Check the pod's hostAliases and dnsConfig."
+    message = f"For {lookup.name}, this host's resolver {result}, but the cluster {expected}."
+    return Finding("warning", "resolver_differs", message, remedy)
 
 
 def _endpoints(facts: Facts) -> list[tuple[str, int]]:
@@ -149,6 +151,8 @@ def _not_connected(facts: Facts, host: HostResolver, control: Lookup, zone: str)
     if any(port == DNS_PORT for _, port in direct):
         remedy = "Remove nameservers that do not reach the cluster, and check the firewall and /etc/nsswitch.conf."
         return Finding("warning", "resolver_failing", f"{problem} /etc/resolv.conf has {nameservers}.", remedy)
+    if remedy := _kubernetes_remedy(facts, host, zone, servers):
+        return Finding("warning", "resolver_kubernetes", problem, remedy)
     if RESOLVED_STUBS.intersection(host.nameservers):
         options = " ".join(f"--name-server {server}" for server in servers.split())
         remedy = "Run `discovery setup-resolver` as root."
@@ -175,6 +179,37 @@ def _not_connected(facts: Facts, host: HostResolver, control: Lookup, zone: str)
     )
 
 
+def _kubernetes_remedy(facts: Facts, host: HostResolver, zone: str, servers: str) -> str:
+    """Return the remedy if this host or the nodes are pods, or else an empty string.
+
+    It never names the address of a node's pod, which changes at the next restart.
+    """
+    pod = facts.pod
+    if pod is None:
+        return _forward_in_coredns(zone, servers) if host.is_in_pod else ""
+    if host.dns_service and host.dns_service.addresses:
+        return _forward_in_coredns(zone, host.dns_service.addresses[0])
+    if host.is_in_pod:
+        lookup = f"{pod.kubectl} get service {pod.dns_service}"
+        address = f"ADDRESS is that of `{lookup}`, which works only in the nodes' Kubernetes cluster."
+        return f"{_forward_in_coredns(zone, 'ADDRESS')} {address}"
+    if host.own_edge or DOCKER_RESOLVER in host.nameservers:
+        return ""
+    command = f"{pod.exec} -- discovery explain {shlex.quote(facts.target.name)}"
+    return (
+        f"The nodes serve DNS only inside Kubernetes. To check what pods get, run `{command}`. "
+        "To resolve these names on this host, give it an edge (docs/integrations/kubernetes/hosts.md)."
+    )
+
+
+def _forward_in_coredns(zone: str, servers: str) -> str:
+    return (
+        f'Run `kubectl -n kube-system edit configmap coredns`, and add a block "{zone}:53 {{ ... }}" with the line '
+        f'"forward . {servers}" (docs/deploy/kubernetes.md, Resolve names from pods). '
+        "If the block is there with that address, wait for CoreDNS to reload it, which can take two minutes."
+    )
+
+
 def _short_name(facts: Facts, host: HostResolver, *, is_connected: bool) -> Iterator[Finding]:
     """Yield a finding if the name as typed does not lead to the full name on this host."""
     target = facts.target
@@ -190,18 +225,24 @@ def _short_name(facts: Facts, host: HostResolver, *, is_connected: bool) -> Iter
         return
     is_completed_by_daemon = SHORT_NAMES_DOMAIN in host.search and domain == f"default.svc.{facts.zone}"
     if domain not in host.search and not is_completed_by_daemon:
+        place = '"search" in /etc/resolv.conf (systemd-resolved: Domains=)'
+        if host.is_in_pod:
+            place = "dnsConfig.searches in the pod's spec"
         yield Finding(
             "warning",
             "search_domain",
             f"Programs on this host cannot use the short name {target.typed}: {domain} is not a search domain.",
-            f'Use {target.name}, or add {domain} to "search" in /etc/resolv.conf (systemd-resolved: Domains=).',
+            f"Use {target.name}, or add {domain} to {place}.",
         )
     elif is_connected and full:
         result = f"resolves to {brief(short.addresses)}" if short.addresses else f"fails ({short.error})"
         dots = target.typed.count(".")
         if dots >= host.ndots:
             message = f"The short name {target.typed} {result}: with ndots:{host.ndots}, it is first tried as it is."
-            yield Finding("warning", "ndots", message, f'Add "options ndots:{dots + 1}" to /etc/resolv.conf.')
+            remedy = f'Add "options ndots:{dots + 1}" to /etc/resolv.conf.'
+            if host.is_in_pod:
+                remedy = f"Set ndots to {dots + 1} in dnsConfig.options of the pod's spec."
+            yield Finding("warning", "ndots", message, remedy)
         else:
             message = f"The short name {target.typed} {result}: /etc/hosts or an earlier search domain takes it."
             yield Finding("warning", "search_order", message, f"Use {target.name}, or put {domain} first in the list.")

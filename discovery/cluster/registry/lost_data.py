@@ -3,11 +3,14 @@
 Nodes and edges print the same commands. The Raft addresses of the members show whether those are for Kubernetes.
 """
 
-from collections.abc import Iterable
+import shlex
+from collections.abc import Iterable, Sequence
+from pathlib import PurePath
 from typing import Final
 
-from discovery.base.access import join_token
 from discovery.base.conditions import Condition
+from discovery.base.kubernetes import node_pods
+from discovery.base.text import counted
 
 AWAITS_BACKUP: Final = "awaits_backup"
 OTHER_CLUSTER: Final = "other_cluster"
@@ -17,37 +20,44 @@ EDGE_REFUSALS: Final = frozenset({"token", OTHER_CLUSTER, OTHER_CA})
 
 _HOSTS_PAGE: Final = "docs/recovery.md, All are lost"
 _KUBERNETES_PAGE: Final = "docs/deploy/kubernetes-recovery.md, All volumes are lost"
-
-
-def _kubectl_exec(raft_addresses: Iterable[str]) -> str:
-    """Return the start of a command that runs in the first pod, or an empty string if no member is a pod."""
-    for address in sorted(filter(join_token.is_pod_address, raft_addresses)):
-        pod, _service, namespace, *_ = address.split(".")
-        return f"kubectl -n {namespace} exec -i {pod}"
-    return ""
+_RESTORE: Final = "-c setup -- python3 -m discovery.cli.setup.chart.restore"
 
 
 def rebuild_remedy(raft_addresses: Iterable[str]) -> str:
-    """Return how to give a backup to nodes that have no state."""
-    if in_pod := _kubectl_exec(raft_addresses):
-        command = f"{in_pod} -c setup -- python3 -m discovery.cli.setup.chart.restore <last.snapshot"
-        return f"restore a backup with `{command}` ({_KUBERNETES_PAGE})"
-    return f"restore a backup with `discovery init --restore last.snapshot --ca cluster-ca.pem` ({_HOSTS_PAGE})"
+    """Return how to give a backup to nodes that have no state, without knowing which backups they have."""
+    if pod := node_pods.first(raft_addresses):
+        scheduled = "or with a scheduled one that `discovery status` names in that pod"
+        return f"restore a backup with `{pod.exec} {_RESTORE} <last.snapshot`, {scheduled} ({_KUBERNETES_PAGE})"
+    command = "discovery init --restore last.snapshot --ca cluster-ca.pem"
+    return f"restore a backup, such as the newest in a node's backup.dir, with `{command}` ({_HOSTS_PAGE})"
 
 
-def awaits_backup(raft_address: str) -> Condition:
-    """Return the condition of the node at this address, whose cluster may not start empty."""
-    remedy = (
-        f"{rebuild_remedy([raft_address])}. Edges then reconnect by themselves. "
-        "If you have no backup, replace `<last.snapshot` with `--start-empty`"
-    )
-    return Condition(AWAITS_BACKUP, "has lost the data of all nodes, and answers no DNS until it has a backup", remedy)
+def awaits_backup(raft_address: str, backups: Sequence[PurePath] = ()) -> Condition:
+    """Return the condition of the node at this address, whose cluster may not start empty.
+
+    Args:
+        backups: the scheduled backups that this node can read, newest first.
+    """
+    what = "has lost the data of all nodes, and answers no DNS until it has a backup"
+    pod = node_pods.first([raft_address])
+    if pod is None:
+        remedy = rebuild_remedy([raft_address])
+    elif backups:
+        what += f"; {backups[0].parent} has {counted(len(backups), 'scheduled backup')}"
+        command = f"{pod.exec} {_RESTORE} {shlex.quote(str(backups[0]))}"
+        remedy = f"restore the newest with `{command}` ({_KUBERNETES_PAGE}). Edges then reconnect by themselves"
+    else:
+        remedy = (
+            f"restore a backup with `{pod.exec} {_RESTORE} <last.snapshot` ({_KUBERNETES_PAGE}). "
+            "Edges then reconnect by themselves. If you have no backup, replace `<last.snapshot` with `--start-empty`"
+        )
+    return Condition(AWAITS_BACKUP, what, remedy)
 
 
 def new_cluster(history: str, raft_addresses: Iterable[str]) -> Condition:
     """Return the condition of an edge whose nodes have started empty, with this history."""
-    if in_pod := _kubectl_exec(raft_addresses):
-        restore = f"`{in_pod} -- discovery snapshot restore - --force <last.snapshot`"
+    if pod := node_pods.first(raft_addresses):
+        restore = f"`{pod.exec} -- discovery snapshot restore - --force <last.snapshot`"
     else:
         restore = "`discovery snapshot restore last.snapshot --force` on a node"
     what = "refuses to follow the nodes, because they have formed a new cluster without its data"

@@ -4,6 +4,7 @@ A node's ``history`` is the id of its sequence of revisions; it is empty until t
 """
 
 from collections.abc import Mapping, Sequence
+from http import HTTPStatus
 from typing import Final, Literal
 
 import msgspec
@@ -18,6 +19,8 @@ from discovery.api.schema.responses.syncs import SyncView
 from discovery.api.schema.responses.tokens import TokenView
 from discovery.base.access import join_token
 from discovery.base.conditions import Condition
+from discovery.base.credentials import tokens
+from discovery.base.kubernetes import node_pods
 from discovery.base.traffic.name_servers import NameServer
 from discovery.client.instance import Instance
 from discovery.client.protocol import Response
@@ -145,6 +148,20 @@ class ClusterFacts(msgspec.Struct, frozen=True):
     def reachable(self) -> Sequence[NodeReport]:
         """The nodes that responded."""
         return [node for node in self.nodes if not node.error]
+
+    @property
+    def pod(self) -> node_pods.NodePod | None:
+        """A pod in which to run commands, if the nodes are in Kubernetes. It is the one that has responded, if any."""
+        responder = node_pods.first(member.raft for member in self.members if member.id == self.cluster.node)
+        return responder or node_pods.first(member.raft for member in self.members)
+
+    @property
+    def unchecked_nodes(self) -> list[str]:
+        """The nodes that have refused the client because it has the token of another node's data directory."""
+        if self.cluster.token != tokens.local_name(self.cluster.node):
+            return []
+        refusing = (node.id for node in self.reachable if node.error_status == HTTPStatus.UNAUTHORIZED)
+        return [id for id in refusing if id != self.cluster.node]
 
     @property
     def empty_members(self) -> list[Member]:

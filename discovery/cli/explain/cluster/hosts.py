@@ -43,6 +43,8 @@ def check_name_servers(facts: ClusterFacts) -> Iterator[Finding]:
             f"if clients here need that, allow UDP and TCP port {ports} in the firewalls on the way. "
             f"To check the server itself, run `discovery status` on {servers[0].host}"
         )
+        if facts.pod and {server.host for server in servers} <= {member.id for member in facts.members}:
+            remedy = f"let CoreDNS reach UDP and TCP port {ports} in the NetworkPolicies of {facts.pod.namespace}"
         yield Finding("advice", "", f"does not answer this host's DNS queries at {names}: {reason}", remedy)
 
 

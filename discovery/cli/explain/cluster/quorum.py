@@ -6,7 +6,9 @@ from typing import Final
 from discovery.api.schema.responses.agents import AgentView
 from discovery.base import conditions, feature_levels
 from discovery.base.conditions import DISK_REMEDY, RENEW_REMEDY
+from discovery.base.kubernetes.node_pods import NodePod
 from discovery.base.text import brief
+from discovery.cli.explain.cluster import security
 from discovery.cli.explain.cluster.facts import ClusterFacts, Finding, is_pod
 
 SILENCE_MS_MAX: Final = 5_000
@@ -27,8 +29,10 @@ REPLACE_REMEDY: Final = (
     "and run `discovery members add {id} --raft HOST:PORT`"
 )
 _POD_REMEDY: Final = (
-    "check its pod. If a rollback or scaling has deleted it, undo that, for example with `helm upgrade` and nodes=5. "
-    "If its volume is lost, delete its claim and the pod (docs/deploy/kubernetes.md, Replace a lost volume)"
+    "run `{kubectl} logs {id}`. If it names a feature level, a rollback has installed an image that is too old: "
+    "keep the volume, and repeat the `helm upgrade` (docs/deploy/kubernetes.md, Roll back). "
+    "If a rollback or scaling has deleted the pod, undo that, for example with `helm upgrade` and nodes=5. "
+    "Only if its volume is lost, delete its claim and the pod (docs/deploy/kubernetes.md, Replace a lost volume)"
 )
 _STALE: Final = frozenset({"leader", "lag", "applied"})  # the reasons for not being ready that a stale host gives
 REMEDIES: Final = {
@@ -84,7 +88,13 @@ def check_external_urls(facts: ClusterFacts) -> Iterator[Finding]:
     if len(set(urls.values())) > 1:
         listed = ", ".join(f"{id} {url}" for id, url in urls.items())
         what = f"has nodes with different external URLs, so some connections to those may fail: {listed}"
-        yield Finding("advice", "", what, "set the same http.external_url on all nodes, and restart them one at a time")
+        remedy = "set the same http.external_url on all nodes, and restart them one at a time"
+        yield Finding("advice", "", what, _finish_update(facts.pod) if facts.pod else remedy)
+
+
+def _finish_update(pod: NodePod) -> str:
+    command = f"{pod.kubectl} rollout status statefulset/{pod.release}"
+    return f"wait for `{command}`. If the update has stopped, read the log of the pod that is not ready"
 
 
 def check_leader(facts: ClusterFacts) -> Iterator[Finding]:
@@ -135,8 +145,9 @@ def check_reachability(facts: ClusterFacts) -> Iterator[Finding]:
     alive = {member.id for member in facts.members if member.alive} - _silent_members(facts)
     pods = {member.id for member in facts.members if is_pod(member)}
     in_maintenance = {agent.name for agent in facts.agents if agent.in_maintenance}
+    distant_pods = []
     for node in facts.nodes:
-        is_only_missed_by_balancer = node.is_missed and node.id in alive
+        is_only_missed_by_balancer = node.is_missed and node.id in {*alive, facts.cluster.node}
         if not node.error or is_only_missed_by_balancer:
             continue
         if CERTIFICATE_EXPIRED in node.error:
@@ -149,6 +160,8 @@ def check_reachability(facts: ClusterFacts) -> Iterator[Finding]:
                 "a node that has the CA key then renews its certificate by itself"
             )
             yield Finding("problem", node.id, what, remedy)
+        elif node.id in alive & pods:
+            distant_pods.append(node)
         elif node.id in alive:
             what = f"is connected to the cluster, but its HTTP API is not reachable from this host: {node.error}"
             remedy = "run `discovery status` on its host, or make its API reachable with --http and --http-advertise"
@@ -161,14 +174,20 @@ def check_reachability(facts: ClusterFacts) -> Iterator[Finding]:
         elif node.id in in_maintenance:
             remedy = "its host is in maintenance; start it when the work is done"
             yield Finding("problem", node.id, f"is down: {node.error}", remedy)
-        elif node.id in pods:
-            yield Finding("problem", node.id, f"is down: {node.error}", _POD_REMEDY)
+        elif facts.pod and node.id in pods:
+            remedy = _POD_REMEDY.format(kubectl=facts.pod.kubectl, id=node.id)
+            yield Finding("problem", node.id, f"is down: {node.error}", remedy)
         else:
             remedy = (
                 "start it with its data directory. If it runs but its address has changed, run `discovery set-address "
                 f"IP` on its host. If its disk is lost, {REPLACE_REMEDY.format(id=node.id)}"
             )
             yield Finding("problem", node.id, f"is down: {node.error}", remedy)
+    if distant_pods:
+        names = brief(node.id for node in distant_pods)
+        what = f"has pods that this host cannot reach, so {names} went unchecked: {distant_pods[0].error}"
+        reason = "pods are reachable only inside Kubernetes, as far as its NetworkPolicies allow"
+        yield Finding("advice", "", what, f"{reason}; {security.cluster_token_remedy(facts)}")
 
 
 def check_identities(facts: ClusterFacts) -> Iterator[Finding]:
@@ -178,6 +197,8 @@ def check_identities(facts: ClusterFacts) -> Iterator[Finding]:
         responder = node.cluster.node if node.cluster else node.id
         if responder != node.id:
             remedy = f"correct --http-advertise on {node.id}"
+            if facts.pod:  # the chart sets that option
+                remedy = "CoreDNS may still have the address that the pod had before its restart; try again in 30 s"
             yield Finding("problem", node.id, f"advertises {node.url}, but {responder} responds there", remedy)
         elif history and node.history not in ("", history):
             remedy = (
@@ -274,7 +295,7 @@ def check_versions(facts: ClusterFacts) -> Iterator[Finding]:
     if len(set(filter(None, versions.values()))) > 1:
         what = "runs several versions: " + ", ".join(f"{id} {version}" for id, version in versions.items() if version)
         remedy = "install the same version everywhere and run `discovery upgrade` on one node at a time"
-        yield Finding("advice", "", what, remedy)
+        yield Finding("advice", "", what, _finish_update(facts.pod) if facts.pod else remedy)
     elif version := max(versions.values(), default=""):
         edges = [agent for agent in facts.agents if agent.role == "edge" and agent.status == "alive"]
         edges = [edge for edge in edges if not is_refused(edge, facts)]

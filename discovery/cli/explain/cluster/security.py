@@ -10,7 +10,7 @@ from discovery.base.access import host_tokens, token_lifecycle
 from discovery.base.conditions import RENEW_REMEDY
 from discovery.base.credentials import rotation_plan
 from discovery.base.text import counted
-from discovery.cli.explain.cluster.facts import ClusterFacts, Finding, NodeReport, is_pod
+from discovery.cli.explain.cluster.facts import ClusterFacts, Finding, NodeReport
 
 CERTIFICATE_S_SOON: Final = 30 * 24 * 3600.0
 CERTIFICATE_S_URGENT: Final = 7 * 24 * 3600.0
@@ -22,15 +22,19 @@ TOKENS_SHOWN_MAX: Final = 10
 
 
 def check_access(facts: ClusterFacts) -> Iterator[Finding]:
-    """Report the nodes that this client may not read."""
-    pods = {member.id for member in facts.members if is_pod(member)}
+    """Report the nodes that this client may not read, unless its token is meant for only one."""
     for node in facts.reachable:
-        if node.error_status:
+        if node.error_status and node.id not in facts.unchecked_nodes:
             what = f"denied access (HTTP {node.error_status}), so its certificates, disk and DNS were not checked"
-            remedy = "pass --token-file with a cluster token that may read; operator-token works only on its own node"
-            if node.id in pods:
-                remedy += ". The chart keeps one in a Secret (docs/deploy/kubernetes.md, Connect as the operator)"
-            yield Finding("advice", node.id, what, remedy)
+            yield Finding("advice", node.id, what, cluster_token_remedy(facts))
+
+
+def cluster_token_remedy(facts: ClusterFacts) -> str:
+    """Return how to check all nodes."""
+    if facts.pod is None:
+        return "pass --token-file with a cluster token that may read; operator-token works only on its own node"
+    command = f"{facts.pod.exec} -- discovery status --token-file /dev/stdin <operator.token"
+    return f"to check all nodes, run `{command}` (docs/deploy/kubernetes.md, Connect as the operator)"
 
 
 def check_certificates(facts: ClusterFacts) -> Iterator[Finding]:

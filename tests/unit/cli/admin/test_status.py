@@ -15,7 +15,7 @@ from discovery.api.schema.responses.problems import Fault, ProblemView
 from discovery.base.conditions import Condition
 from discovery.base.feature_levels import REMEDY
 from discovery.base.traffic import marks
-from discovery.cli.admin import status
+from discovery.cli.admin import node_probes, status
 from discovery.cli.explain.cluster.facts import ClusterFacts
 from discovery.cli.root import group
 from discovery.cli.setup.firewall import check
@@ -301,8 +301,8 @@ def test_silent_nodes_get_their_full_timeout_only_behind_a_slow_link(
     cli, server, cluster_status, silent_url, monkeypatch, conditions, probed
 ):
     ids = []
-    probe_node = status._probe_node
-    monkeypatch.setattr(status, "_probe_node", lambda id, *rest: ids.append(id) or probe_node(id, *rest))
+    probe = node_probes._probe
+    monkeypatch.setattr(node_probes, "_probe", lambda id, *rest: ids.append(id) or probe(id, *rest))
     monkeypatch.setattr(status, "HANDSHAKE_TIMEOUT_S", 0.1)
     monkeypatch.setattr("discovery.client.http.CONNECT_TIMEOUT_S", 0.5)
     queue_cut_off_edge(server, cluster_status, silent_url, conditions=views.as_json(conditions))

@@ -1,6 +1,7 @@
 """Cluster diagnosis: each cause is reported once, with a remedy."""
 
 import re
+from pathlib import PurePath
 from typing import Any
 
 import msgspec
@@ -446,9 +447,44 @@ def test_edge_that_reaches_a_node_without_a_leader_is_not_told_to_join_again():
     assert "cut off" not in summarize(facts, [finding])
 
 
-def test_pod_that_denies_access_names_the_secret_with_a_token():
+def test_pod_that_denies_access_names_the_command_with_the_operators_token():
     [finding] = diagnose(facts_with(member("n3", raft=POD_RAFT), n3=NodeReport("n3", error_status=401)))
-    assert "Secret" in finding.remedy
+    assert "`kubectl -n infra exec -i blue-3 -- discovery status --token-file /dev/stdin" in finding.remedy
+
+
+@pytest.mark.parametrize(
+    ("token", "status", "is_advice"), [("operator@n1", 401, False), ("operator@n1", 403, True), ("ci", 401, True)]
+)
+def test_refusal_of_another_nodes_own_token_is_no_finding(token, status, is_advice):
+    facts = facts_with(cluster={"token": token}, n3=NodeReport("n3", error_status=status))
+    assert bool(diagnose(facts)) == is_advice
+    assert facts.unchecked_nodes == ([] if is_advice else ["n3"])
+
+
+def facts_of_pods(n3, report=None):
+    """Return the facts of three pods, with other fields for the last member."""
+    rafts = {f"n{number}": f"blue-{number}.blue-peers.infra.svc.cluster.local:8300" for number in (1, 2, 3)}
+    members = [member(id, raft=raft, **(n3 if id == "n3" else {})) for id, raft in rafts.items()]
+    return facts_with(*members, n3=report or node("n3"))
+
+
+@pytest.mark.parametrize(
+    ("facts", "remedy"),
+    [
+        (facts_of_pods({"alive": False}, NodeReport("n3", error="refused")), "If it names a feature level"),
+        (facts_of_pods({}, NodeReport("n3", error="unknown name")), "reachable only inside Kubernetes"),
+        (facts_of_pods({}, node("n3", {"node": "n2"})), "CoreDNS"),
+        (facts_of_pods({"version": "2"}), "`kubectl -n infra rollout status statefulset/blue`"),
+        (facts_of_pods({"external_url": "https://lb.example.com"}), "rollout status"),
+        (
+            msgspec.structs.replace(facts_of_pods({}), dns_failures={NameServer("n3", "10.244.0.3", 8600): "silent"}),
+            "NetworkPolicies",
+        ),
+    ],
+    ids=["down", "distant", "moved", "versions", "external URLs", "DNS"],
+)
+def test_pods_get_remedies_for_kubernetes(facts, remedy):
+    assert remedy in diagnose(facts)[0].remedy
 
 
 def test_network_is_not_blamed_for_a_majority_that_has_lost_its_data():
@@ -463,6 +499,12 @@ def test_network_is_not_blamed_for_a_majority_that_has_lost_its_data():
 POD = "blue-0.blue-peers.infra.svc.cluster.local:8300"
 UPLOAD = "`kubectl -n infra exec -i blue-0 -c setup -- python3 -m discovery.cli.setup.chart.restore <last.snapshot`"
 NO_CONTACT = (("leader", "no contact with a node for 9 s"),)
+
+
+def test_nodes_with_scheduled_backups_name_the_newest_and_no_empty_start():
+    remedy = lost_data.awaits_backup(POD, [PurePath("/our backups/new"), PurePath("/our backups/old")]).remedy
+    assert UPLOAD.replace("<last.snapshot", "'/our backups/new'") in remedy
+    assert "--start-empty" not in remedy
 
 
 def test_nodes_that_wait_for_a_backup_name_the_restore():

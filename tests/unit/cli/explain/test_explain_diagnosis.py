@@ -19,6 +19,7 @@ from discovery.base.syntax import resolv_conf
 from discovery.base.system import netlink
 from discovery.base.traffic import marks
 from discovery.base.traffic.hosts import HostNetwork
+from discovery.base.traffic.name_servers import NameServer
 from discovery.cli.explain import collect, instances, target
 from discovery.cli.explain.diagnosis import diagnose
 from discovery.cli.explain.facts import Facts, Gap, HostResolver, Lookup
@@ -225,6 +226,29 @@ OURS, OTHER = Lookup(WEB, ("10.0.0.7",)), Lookup(WEB, ("192.0.2.9",))
 def test_findings_about_the_resolver(resolver, port, expected):
     facts = facts_of(instance(), name="web.default", port=port, host=resolver)
     assert (diagnose(facts).resolves, codes(facts)) == (True, expected)
+
+
+PODS = cluster_views.cluster(
+    members=[cluster_views.member("n1", raft="blue-0.blue-peers.infra.svc.cluster.local:8300")]
+)
+UNCONNECTED = {"nameservers": ("127.0.0.53",), "name": FAILED, "control": FAILED}
+
+
+@pytest.mark.parametrize(
+    ("cluster", "resolver", "remedy"),
+    [
+        (PODS, {"is_in_pod": True, "dns_service": Lookup("", ("10.96.0.53",))}, '"forward . 10.96.0.53"'),
+        (PODS, {"is_in_pod": True, "dns_service": FAILED}, "`kubectl -n infra get service blue-dns`"),
+        (PODS, {}, f"`kubectl -n infra exec -i blue-0 -- discovery explain {WEB}`"),
+        (PODS, {"own_edge": (NameServer("e1", "192.0.2.4", 53, is_local=True),)}, "`discovery setup-resolver`"),
+        (None, {"is_in_pod": True}, '"forward . 10.0.0.1:53"'),
+    ],
+    ids=["pod", "pod of another cluster", "laptop", "host with an edge", "pod of nodes on hosts"],
+)
+def test_remedy_fits_where_the_caller_and_the_nodes_run(cluster, resolver, remedy):
+    facts = facts_of(instance(), cluster=cluster, host=HostResolver(**UNCONNECTED, **resolver))
+    [finding] = diagnose(facts).findings
+    assert remedy in finding.remedy
 
 
 def test_remedy_for_systemd_resolved_is_the_setup_command():
