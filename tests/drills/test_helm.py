@@ -12,6 +12,7 @@ from harness.kubernetes.manual import (
     IN_NODE,
     PAGE,
     ZONE,
+    dns_address,
     edit_corefile,
     follow,
     no_failed_request,
@@ -105,6 +106,13 @@ def test_operator_sees_all_nodes_healthy(k1: Host) -> None:
     token = secret(k1, "discovery-operator")
     status = IN_NODE.replace(" -- ", f" -- env -u DISCOVERY_TOKEN_FILE DISCOVERY_TOKEN={token} ") + " status"
     print(eventually(lambda: k1.output(status), TIMEOUT_S, "a healthy cluster"))
+
+
+def test_status_has_no_finding_with_a_pods_own_token_or_through_the_service(k1: Host) -> None:
+    check_service(k1)
+    assert "denied access" not in k1.output(f"{IN_NODE} status")
+    for _ in range(5):  # kube-proxy chooses the pods at random
+        assert "advertises" not in k1.output(f"{IN_WEB} status")
 
 
 def test_pods_have_only_the_permissions_that_they_need(k1: Host) -> None:
@@ -262,7 +270,9 @@ def test_new_installation_continues_on_the_kept_volumes(k1: Host) -> None:
     run(k1, install)
     assert published_ca(k1) == ca
     assert api(k1, "whoami", secret(k1, "discovery-operator"))["name"] == "chart-operator"
-    edit_corefile(k1)  # the DNS Service has a new address
+    remedy = f"forward . {dns_address(k1)}"  # the DNS Service has a new address
+    eventually(lambda: remedy in k1.shell(f"{IN_NODE} explain shop/web").stdout, TIMEOUT_S, "the block for CoreDNS")
+    edit_corefile(k1)
     check_service(k1)
 
 

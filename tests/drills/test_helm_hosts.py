@@ -326,6 +326,40 @@ class TestReleaseOfThePreviousChart:
         assert PREVIOUS not in k1.output(f"{IN_NODE} --version")
         check_cluster(k1, 3, ca)
 
+    def test_hook_refuses_the_previous_image_in_an_upgrade(self, site, k1):
+        eventually(lambda: "level" in read(k1, "secret", "discovery-ca")["data"], TIMEOUT_S, "the recorded level")
+        before = read(k1, "statefulset", "discovery")["spec"]
+        with pytest.raises(OSError, match="the data has feature level"):
+            run(k1, code_blocks("deploy/kubernetes.md", "Upgrade")[0].replace("tag=v2", f"tag={PREVIOUS}"))
+        assert read(k1, "statefulset", "discovery")["spec"] == before
+
+    def test_rollback_to_the_previous_chart_stops_one_pod_until_the_upgrade_is_repeated(self, site, k1):
+        ca = published_ca(k1)
+        run(k1, "helm rollback discovery 1 --namespace discovery")
+
+        def log():
+            command = printed_command(k1.shell(f"{IN_NODE} status").stdout) or ""
+            return " logs " in command and "feature level" in k1.shell(command).stdout
+
+        eventually(log, TIMEOUT_S, "the cause in the log that status names")
+        k1.output(f"{IN_NODE} kv put during yes")
+        follow(k1, "Upgrade")
+        check_cluster(k1, 3, ca)
+
+    def test_scheduled_backup_is_restored_by_the_printed_command(self, site, k1):
+        ca = published_ca(k1)
+        values = code_blocks(RECOVERY_PAGE, "Schedule backups", "yaml")[0]
+        shared = "hostPath: { path: /share/backups }"  # all workers have this directory
+        k1.write("/root/backups.yaml", re.sub(r"persistentVolumeClaim: \{.*?\}", shared, values))
+        k1.output("mkdir --mode 777 /share/backups")
+        run(k1, code_blocks("deploy/kubernetes.md", "Upgrade")[0].replace("--set", "--values /root/backups.yaml --set"))
+        eventually(lambda: k1.output("ls /share/backups"), TIMEOUT_S, "a scheduled backup")
+
+        remedy = lose_all_volumes(k1)
+        assert "--force" in k1.shell(re.sub(r"/backups/\S+", "--start-empty", remedy)).stderr
+        run(k1, remedy)
+        check_cluster(k1, 3, ca)
+
     def test_host_joins_by_an_external_url_that_is_added_later(self, site, k1):
         run(k1, site.blocks("Nodes in Kubernetes")[1])
         site.join()

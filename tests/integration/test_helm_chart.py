@@ -90,6 +90,10 @@ def test_output_is_repeatable_and_holds_no_secret() -> None:
     assert [set(each) for each in secrets] == [{"apiVersion", "kind", "metadata"}] * 4
 
 
+def test_output_for_kubectl_has_no_hook() -> None:
+    assert "Pod" not in {kind for kind, _, _ in render()}
+
+
 def test_releases_share_no_object_and_select_only_their_own_pods() -> None:
     first, neighbor, elsewhere = render(), render(release="blue"), render(namespace="infra")
     assert not first.keys() & neighbor.keys()

@@ -76,7 +76,7 @@ class Release:
         return helm("upgrade", "discovery", str(CHART), reuse, QUICK, *self._target, *options)
 
     def roll_back(self, revision):
-        helm("rollback", "discovery", str(revision), *self._target)
+        helm("rollback", "discovery", str(revision), "--no-hooks", *self._target)  # no pod runs here
 
     def objects(self):
         return list(yaml.safe_load_all(helm("get", "manifest", "discovery", *self._target)))

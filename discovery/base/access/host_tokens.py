@@ -27,6 +27,11 @@ def of_node(id: str) -> str:
     return f"{_NODE_PREFIX}{id}"[:_LABEL_CHARS_MAX].rstrip("-")
 
 
+def local(id: str) -> str:
+    """Return the name of the token in a host's data directory. The names of replicated tokens cannot contain @."""
+    return f"operator@{id}"
+
+
 def of_edge(id: str) -> str:
     """Return the name of an edge's token. It depends only on the ID, so a repeated join replaces the token."""
     name = f"{_EDGE_PREFIX}{id}"

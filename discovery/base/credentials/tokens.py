@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from discovery.base import limits
+from discovery.base.access import host_tokens
 from discovery.base.credentials import LOCAL_TOKEN_FILE
 from discovery.base.credentials.client_tls import read_token
 from discovery.base.model import Token
@@ -58,11 +59,6 @@ def matches(token: Token, secret: str) -> bool:
     return hmac.compare_digest(token.digest, digest(secret))
 
 
-def local_name(node: str) -> str:
-    """Return the name of a host's local token. The names of replicated tokens cannot contain @."""
-    return f"operator@{node}"
-
-
 def write_local_token(directory: Path, node: str) -> Token:
     """Write a new local token to the data directory, replacing the previous one.
 
@@ -74,7 +70,7 @@ def write_local_token(directory: Path, node: str) -> Token:
     Raises:
         OSError: the file cannot be written, and holds no token.
     """
-    text, token = generate(local_name(node), ("operate",))
+    text, token = generate(host_tokens.local(node), ("operate",))
     try:
         atomic_file.write(directory / FILE, f"{text}\n".encode(), temporary=directory / f"{FILE}.new", durable=False)
     except OSError:

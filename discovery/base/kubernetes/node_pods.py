@@ -29,7 +29,7 @@ class NodePod(NamedTuple):
         return f"kubectl -n {self.namespace}"
 
     @property
-    def exec(self) -> str:
+    def kubectl_exec(self) -> str:
         """The start of a command that runs in the pod."""
         return f"{self.kubectl} exec -i {self.name}"
 

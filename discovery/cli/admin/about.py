@@ -6,6 +6,7 @@ import click
 from click.shell_completion import get_completion_class
 
 from discovery import __version__
+from discovery.base import feature_levels
 from discovery.cli.common import aliases, output
 from discovery.cli.common.command import Command
 
@@ -20,7 +21,7 @@ SHELLS: Final = ("bash", "zsh", "fish")
 @click.option("--json", "as_json", is_flag=True, help="Print the result and errors as JSON")
 def version(as_json: bool) -> None:
     """Show the version of this program."""
-    output.show({"version": __version__}, f"discovery {__version__}", as_json)
+    output.show({"version": __version__, "level": feature_levels.LEVEL}, f"discovery {__version__}", as_json)
 
 
 @click.command("help", cls=Command)

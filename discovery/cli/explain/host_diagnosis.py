@@ -195,7 +195,7 @@ def _kubernetes_remedy(facts: Facts, host: HostResolver, zone: str, servers: str
         return f"{_forward_in_coredns(zone, 'ADDRESS')} {address}"
     if host.own_edge or DOCKER_RESOLVER in host.nameservers:
         return ""
-    command = f"{pod.exec} -- discovery explain {shlex.quote(facts.target.name)}"
+    command = f"{pod.kubectl_exec} -- discovery explain {shlex.quote(facts.target.name)}"
     return (
         f"The nodes serve DNS only inside Kubernetes. To check what pods get, run `{command}`. "
         "To resolve these names on this host, give it an edge (docs/integrations/kubernetes/hosts.md)."

@@ -26,8 +26,8 @@ _RESTORE: Final = "-c setup -- python3 -m discovery.cli.setup.chart.restore"
 def rebuild_remedy(raft_addresses: Iterable[str]) -> str:
     """Return how to give a backup to nodes that have no state, without knowing which backups they have."""
     if pod := node_pods.first(raft_addresses):
-        scheduled = "or with a scheduled one that `discovery status` names in that pod"
-        return f"restore a backup with `{pod.exec} {_RESTORE} <last.snapshot`, {scheduled} ({_KUBERNETES_PAGE})"
+        command = f"{pod.kubectl_exec} {_RESTORE} <last.snapshot"
+        return f"restore a backup with `{command}`, or a scheduled one by its path ({_KUBERNETES_PAGE})"
     command = "discovery init --restore last.snapshot --ca cluster-ca.pem"
     return f"restore a backup, such as the newest in a node's backup.dir, with `{command}` ({_HOSTS_PAGE})"
 
@@ -44,11 +44,11 @@ def awaits_backup(raft_address: str, backups: Sequence[PurePath] = ()) -> Condit
         remedy = rebuild_remedy([raft_address])
     elif backups:
         what += f"; {backups[0].parent} has {counted(len(backups), 'scheduled backup')}"
-        command = f"{pod.exec} {_RESTORE} {shlex.quote(str(backups[0]))}"
+        command = f"{pod.kubectl_exec} {_RESTORE} {shlex.quote(str(backups[0]))}"
         remedy = f"restore the newest with `{command}` ({_KUBERNETES_PAGE}). Edges then reconnect by themselves"
     else:
         remedy = (
-            f"restore a backup with `{pod.exec} {_RESTORE} <last.snapshot` ({_KUBERNETES_PAGE}). "
+            f"restore a backup with `{pod.kubectl_exec} {_RESTORE} <last.snapshot` ({_KUBERNETES_PAGE}). "
             "Edges then reconnect by themselves. If you have no backup, replace `<last.snapshot` with `--start-empty`"
         )
     return Condition(AWAITS_BACKUP, what, remedy)
@@ -57,7 +57,7 @@ def awaits_backup(raft_address: str, backups: Sequence[PurePath] = ()) -> Condit
 def new_cluster(history: str, raft_addresses: Iterable[str]) -> Condition:
     """Return the condition of an edge whose nodes have started empty, with this history."""
     if pod := node_pods.first(raft_addresses):
-        restore = f"`{pod.exec} -- discovery snapshot restore - --force <last.snapshot`"
+        restore = f"`{pod.kubectl_exec} -- discovery snapshot restore - --force <last.snapshot`"
     else:
         restore = "`discovery snapshot restore last.snapshot --force` on a node"
     what = "refuses to follow the nodes, because they have formed a new cluster without its data"

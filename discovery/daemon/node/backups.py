@@ -27,7 +27,7 @@ from discovery.cluster.registry.service import Registry
 from discovery.cluster.store import Store
 from discovery.cluster.store.snapshot import backup
 from discovery.cluster.store.snapshot.writer import Snapshot
-from discovery.daemon.node import backup_files
+from discovery.daemon.node import backup_files, surviving_backups
 from discovery.daemon.node.backup_copies import BackupCopies
 from discovery.daemon.node.backup_files import File
 
@@ -67,6 +67,8 @@ class Backups:
         self._state = copy.copy(registry.store)  # it shares the tables, and keeps them when a restore replaces them
         self._replaced: list[Store] = []  # not yet saved
         self._saved_ahead: Snapshot | None = None  # by a restore on this node, until its switch
+        self.survivors: list[Path] = []
+        """While the cluster has no state, the backups from which an operator can rebuild it, newest first."""
 
     # The schedule
 
@@ -84,6 +86,9 @@ class Backups:
     async def step(self) -> bool:
         """Take a backup if one is due. Return false after a failure, which is logged and raises a condition."""
         history = self._registry.store.history
+        if not history:
+            with contextlib.suppress(OSError):  # the restore command reports it, and so does the first backup
+                self.survivors = await asyncio.to_thread(surviving_backups.find, self._config)
         try:
             if history != self._history:
                 await self._list(history)

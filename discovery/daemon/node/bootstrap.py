@@ -20,7 +20,7 @@ import math
 import os
 import secrets
 import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -257,12 +257,12 @@ class Bootstrap:
             logger.warning("the data of all nodes is lost, waiting for a backup")
         self._lacks_backup = lacks_backup
 
-    def conditions(self) -> Iterator[Condition]:
-        """Yield a condition while all members are empty and wait for a backup."""
+    def conditions(self, backups: Sequence[Path]) -> Iterator[Condition]:
+        """Yield a condition while all members are empty and wait for a backup, such as the first of ``backups``."""
         if self._lacks_backup and not self._registry.store.history:
             for member in self._registry.status().members:
                 if member.id == self._registry.node_id:
-                    yield lost_data.awaits_backup(member.raft)
+                    yield lost_data.awaits_backup(member.raft, backups)
 
     async def _finish_rebuild(self) -> None:
         """Store the time of the rebuild, so that any later leader also waits for the clients."""

@@ -142,7 +142,8 @@ class Node:
         registry.samples += [self._certificates.samples, self._checks.samples, self._backups.samples]
         registry.samples += [self._vitals.samples, self._backups.copies.samples]
         registry.conditions += [self._vitals.conditions, self._backups.copies.conditions]
-        own = (self._bootstrap, self._backups, self._ports, control, self._certificates, self._client_files, self._host)
+        registry.conditions.append(lambda: self._bootstrap.conditions(self._backups.survivors))
+        own = (self._backups, self._ports, control, self._certificates, self._client_files, self._host)
         parts = (*own, reconciler.files, registry.agents.wall_clock, self._host_monitor)
         registry.conditions += [part.conditions for part in parts]
         registry.conditions.append(lambda: damage.conditions(self._raft.file_loss, time.time()))

@@ -17,9 +17,8 @@ from discovery.api.schema.responses.projects import ProjectList
 from discovery.api.schema.responses.settings import SettingsView
 from discovery.api.schema.responses.syncs import SyncView
 from discovery.api.schema.responses.tokens import TokenView
-from discovery.base.access import join_token
+from discovery.base.access import host_tokens, join_token
 from discovery.base.conditions import Condition
-from discovery.base.credentials import tokens
 from discovery.base.kubernetes import node_pods
 from discovery.base.traffic.name_servers import NameServer
 from discovery.client.instance import Instance
@@ -158,7 +157,7 @@ class ClusterFacts(msgspec.Struct, frozen=True):
     @property
     def unchecked_nodes(self) -> list[str]:
         """The nodes that have refused the client because it has the token of another node's data directory."""
-        if self.cluster.token != tokens.local_name(self.cluster.node):
+        if self.cluster.token != host_tokens.local(self.cluster.node):
             return []
         refusing = (node.id for node in self.reachable if node.error_status == HTTPStatus.UNAUTHORIZED)
         return [id for id in refusing if id != self.cluster.node]

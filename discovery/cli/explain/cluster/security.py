@@ -33,7 +33,7 @@ def cluster_token_remedy(facts: ClusterFacts) -> str:
     """Return how to check all nodes."""
     if facts.pod is None:
         return "pass --token-file with a cluster token that may read; operator-token works only on its own node"
-    command = f"{facts.pod.exec} -- discovery status --token-file /dev/stdin <operator.token"
+    command = f"{facts.pod.kubectl_exec} -- discovery status --token-file /dev/stdin <operator.token"
     return f"to check all nodes, run `{command}` (docs/deploy/kubernetes.md, Connect as the operator)"
 
 

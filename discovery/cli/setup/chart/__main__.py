@@ -21,7 +21,14 @@ from discovery.base.text import printable
 from discovery.cli.common.decoding import decode_optional
 from discovery.cli.setup.chart import members
 from discovery.cli.setup.chart.apis import Field, own_node, read, registry, updating
-from discovery.cli.setup.chart.credentials import LAYOUT, operator_token, prepare_volume, publish, record_bootstrap
+from discovery.cli.setup.chart.credentials import (
+    LAYOUT,
+    operator_token,
+    prepare_volume,
+    publish,
+    record_bootstrap,
+    record_level,
+)
 from discovery.cli.setup.configuration import LOOPBACK, HostIdentity
 from discovery.client.http import Client, Unreachable, path
 
@@ -61,11 +68,12 @@ def _join(id: str, settings: dict[str, Any]) -> None:
 
 
 def _lead(node: Client, settings: dict[str, Any], errors: list[str]) -> None:
+    cluster = read(node, path("cluster"), Cluster)
     with updating(settings["ca"], errors):
         record_bootstrap(settings)
+        record_level(settings, cluster.level)
     publish(node, settings, errors)
     if pods := _pods(settings):
-        cluster = read(node, path("cluster"), Cluster)
         errors += members.differences(pods, [member.id for member in cluster.members])
 
 

@@ -21,6 +21,7 @@ from discovery.daemon.node import bootstrap
 
 LAYOUT: Final = Layout(Path(), SYSTEM_DATA_DIR)
 _BOOTSTRAPPED_FIELD: Final = "bootstrapped"  # in the CA's Secret, which `helm uninstall` keeps
+_LEVEL_FIELD: Final = "level"  # there too; the hooks of all earlier revisions read it, so never rename it
 
 
 def prepare_volume(settings: dict[str, Any], host: HostIdentity) -> None:
@@ -51,6 +52,11 @@ def _has_bootstrapped(settings: dict[str, Any]) -> bool:
 def record_bootstrap(settings: dict[str, Any]) -> None:
     """Record outside the volumes that the release has a cluster."""
     Field(settings["ca"], _BOOTSTRAPPED_FIELD).write("true")
+
+
+def record_level(settings: dict[str, Any], level: int) -> None:
+    """Record the feature level for the hook in level-check.yaml, which must also work while the nodes are down."""
+    Field(settings["ca"], _LEVEL_FIELD).write(str(level))
 
 
 def _update_token(node: Client, name: str, secret: Field, allow: list[str]) -> None:

@@ -9,6 +9,7 @@ the pod's container ``setup`` shares it with the others.
 import contextlib
 import itertools
 import os
+import shlex
 import sys
 import tempfile
 import time
@@ -21,9 +22,12 @@ import click
 from discovery.api.schema.responses import cluster as cluster_status
 from discovery.base import limits
 from discovery.base.access import trust
-from discovery.base.errors import CorruptData, InvalidInput
+from discovery.base.config.loader import load
+from discovery.base.config.schema import Config
+from discovery.base.errors import ConfigError, CorruptData, InvalidInput
 from discovery.base.kubernetes.transport import ApiServerError
 from discovery.base.system import atomic_file, user_files
+from discovery.base.text import counted
 from discovery.cli.common import output
 from discovery.cli.common.progress import polls
 from discovery.cli.setup import saved_ca, steps
@@ -36,14 +40,16 @@ from discovery.cluster.catalog import agent_membership
 from discovery.cluster.registry import lost_data
 from discovery.cluster.store import Store
 from discovery.cluster.store.snapshot import backup, wrappers
-from discovery.daemon.node import bootstrap
+from discovery.daemon.node import bootstrap, surviving_backups
 from discovery.security import ca
 
 CA_FIELD: Final = "cluster-ca.pem"
 CA_FILE: Final = "restore-ca.pem"
 NODES_TIMEOUT_S: Final = 120.0  # new pods can take 30 s to resolve each other's addresses
 _PROCEDURE: Final = "docs/deploy/kubernetes-recovery.md, Restore a backup"
-_INPUT_HINT: Final = "pipe `cat cluster-ca.pem last.snapshot` into `kubectl exec --stdin`"
+_INPUT_HINT: Final = (
+    "pipe `cat cluster-ca.pem last.snapshot` into `kubectl exec --stdin`, or only the CA file if you name a backup"
+)
 
 
 def first_ca(layout: Layout, id: str, is_restore: bool) -> str:
@@ -72,16 +78,22 @@ def confirm_wait(read_cluster: Callable[[], cluster_status.Cluster | None], time
     raise SetupError("the nodes do not wait for a backup: one is not running, or still has its data", hint)
 
 
-def stage(layout: Layout, source: BinaryIO, zone: str, force: bool, kept_ca: str = "") -> backup.Header:
+def stage(
+    layout: Layout, source: BinaryIO, zone: str, force: bool, kept_ca: str = "", file: Path | None = None
+) -> backup.Header:
     """Verify a CA file that is followed by a backup, and store both. Raises SetupError, OSError.
 
     Args:
         kept_ca: the CA file in the release's Secret. If there is one, ``source`` needs none.
+        file: a backup in this pod. ``source`` then has only the CA file, and is not read if the release has one.
     """
     with tempfile.TemporaryDirectory(dir=layout.data_dir) as directory:
         ca_file = Path(directory, "ca")
-        backup_file = Path(directory, "backup")
-        _split(source, ca_file, backup_file)
+        backup_file = file or Path(directory, "backup")
+        if file is None:
+            _split(source, ca_file, backup_file)
+        else:
+            atomic_file.create(ca_file, b"" if kept_ca else source.read(limits.PEM_FILE_BYTES_MAX), durable=False)
         saved = _choose_ca(ca_file, kept_ca)
         try:
             store, header = bootstrap.load(backup_file)
@@ -151,6 +163,15 @@ def _check_ca(store: Store, saved: Cluster) -> None:
         )
 
 
+def refuse_empty_start(config: Config) -> None:
+    """Raise SetupError if this pod has a scheduled backup. Raises OSError if it cannot tell."""
+    if backups := surviving_backups.find(config):
+        found = f"{backups[0].parent} has {counted(len(backups), 'scheduled backup')}"
+        newest = shlex.quote(str(backups[0]))
+        hint = f"to restore the newest, replace --start-empty with {newest}. To start empty anyway, add --force"
+        raise SetupError(f"the nodes need not start empty: {found}", hint)
+
+
 def _kept_ca() -> str:
     """Return the CA file in the Secret of this pod's release, or an empty string."""
     release = os.environ["POD_NAME"].rpartition("-")[0]
@@ -167,23 +188,31 @@ def _read_cluster(layout: Layout) -> cluster_status.Cluster | None:
 
 
 @click.command()
-@click.option("--force", is_flag=True, help="Accept a backup of another zone, or one that was taken under another CA")
+@click.argument("file", required=False, type=click.Path(exists=True, dir_okay=False, path_type=Path))
+@click.option("--force", is_flag=True, help="Accept a backup of another zone or CA, or start empty beside backups")
 @click.option("--start-empty", is_flag=True, help="Start without a backup, this one time. Each edge must join again")
-def main(force: bool, start_empty: bool) -> None:
-    """Start this release from the backup on stdin. If the release has no CA, the CA file must precede the backup."""
+def main(file: Path | None, force: bool, start_empty: bool) -> None:
+    """Start this release from a backup: FILE in this pod, or else stdin.
+
+    If the release has no CA, stdin must start with the CA file.
+    """
+    if file and start_empty:
+        raise click.UsageError("pass either FILE or --start-empty")
     layout = Layout(Path(), SYSTEM_DATA_DIR)
     try:
         kept_ca = _kept_ca()
         if kept_ca:  # without a CA, no node has started
             confirm_wait(lambda: _read_cluster(layout))
         if start_empty:
+            if not force:
+                refuse_empty_start(load(None, os.environ, {}))
             write(layout.data_dir / bootstrap.START_EMPTY_FILE, "", PRIVATE)
             click.echo("the nodes now start empty; `discovery status` on each edge says how it can follow them")
             return
-        header = stage(layout, sys.stdin.buffer, os.environ["DISCOVERY_ZONE"], force, kept_ca)
+        header = stage(layout, sys.stdin.buffer, os.environ["DISCOVERY_ZONE"], force, kept_ca, file)
     except SetupError as error:
         output.fail(str(error), hint=error.hint)
-    except (OSError, ApiServerError) as error:
+    except (OSError, ApiServerError, ConfigError) as error:
         output.fail(f"cannot start the nodes: {error}", hint="fix the cause, then run this command again")
     click.echo(f"the nodes now start from the backup of {output.timestamp(header.time_ms / 1000)}")
 

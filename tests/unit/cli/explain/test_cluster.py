@@ -507,6 +507,11 @@ def test_nodes_with_scheduled_backups_name_the_newest_and_no_empty_start():
     assert "--start-empty" not in remedy
 
 
+def test_longest_remedy_for_the_default_release_is_not_cut_off():
+    condition = lost_data.other_ca(["discovery-0.discovery-peers.discovery.svc.cluster.local:8300"])
+    assert conditions.bounded([condition]) == (condition,)
+
+
 def test_nodes_that_wait_for_a_backup_name_the_restore():
     empty = {"history": "", "conditions": [lost_data.awaits_backup(POD)]}
     facts = facts_with(cluster=empty, **{id: node(id, empty) for id in ("n1", "n2", "n3")})

@@ -10,6 +10,7 @@ import pytest
 
 from discovery.base.access import trust
 from discovery.base.command import Meta, Register, encode
+from discovery.base.config.schema import Backup, Config
 from discovery.base.model import Instance
 from discovery.cli.setup import saved_ca
 from discovery.cli.setup.chart import restore
@@ -19,6 +20,7 @@ from discovery.cli.setup.layout import Layout
 from discovery.cluster.store import Store
 from discovery.cluster.store.snapshot import backup
 from discovery.daemon.node import bootstrap
+from discovery.daemon.node.backup_files import File
 from discovery.security import ca
 from harness.api import cluster_views
 
@@ -110,6 +112,31 @@ def test_release_that_has_kept_its_ca_refuses_the_files_of_another_cluster(layou
     with pytest.raises(SetupError, match=message):
         restore.stage(layout, io.BytesIO(given + snapshot(OLD.cert)), ZONE, False, ca_file(NEW).decode())
     assert not list(layout.data_dir.iterdir())
+
+
+@pytest.mark.parametrize("has_kept_ca", [False, True])
+def test_backup_in_the_pod_needs_only_a_lost_ca_on_stdin(layout, tmp_path_factory, has_kept_ca):
+    file = tmp_path_factory.mktemp("backups") / "scheduled.snapshot"
+    file.write_bytes(snapshot(NEW.cert))
+    stdin = io.BytesIO(ca_file(NEW))
+    restore.stage(layout, stdin, ZONE, False, ca_file(NEW).decode() if has_kept_ca else "", file)
+    assert layout.backup.read_bytes() == file.read_bytes()
+    assert (stdin.tell() == 0) == has_kept_ca, "a terminal would block"
+
+
+def test_empty_start_is_refused_beside_a_backup_of_any_member_and_names_the_newest(tmp_path):
+    config = Config(id="blue-0", peers={"blue-1": "127.0.0.1:1"}, backup=Backup(dir=str(tmp_path / "backups")))
+    restore.refuse_empty_start(config)
+    (tmp_path / "backups").mkdir()
+    (tmp_path / "backups" / File(4, "h").name("green-0")).touch()
+    restore.refuse_empty_start(config)
+
+    newest = File(2, "h").name("blue-1")
+    for name in (File(1, "h").name("blue-0"), newest, File(3, "g", is_replaced=True).name("blue-0")):
+        (tmp_path / "backups" / name).touch()
+    with pytest.raises(SetupError, match="has 3 scheduled backups") as refusal:
+        restore.refuse_empty_start(config)
+    assert newest in refusal.value.hint
 
 
 def test_order_to_start_empty_ends_the_wait_for_a_ca(layout):
