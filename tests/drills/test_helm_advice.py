@@ -37,9 +37,9 @@ def printed_command(text):
     return re.search(r"`(kubectl [^`]+)`", text)[1]
 
 
-def findings(machine):
+def findings(machine, options=""):
     """Return what `status` finds, apart from the slow disk of a busy machine."""
-    found = json.loads(machine.shell("discovery status --json").stdout)["findings"]
+    found = json.loads(machine.shell(f"discovery status --json {options}").stdout)["findings"]
     return [each for each in found if "slow disk" not in each["what"]]
 
 
@@ -63,6 +63,13 @@ def test_first_command_after_the_installation_finds_nothing_and_says_how_to_chec
 def test_status_through_the_service_finds_nothing(release):
     for _ in range(3):
         assert findings(release.client) == []
+
+
+def test_status_from_outside_checks_all_pods_through_a_balancer_that_the_cluster_does_not_know(release):
+    release.balance(release.laptop, 30850, release.pods)
+    server = "--server https://localhost:30850"
+    eventually(lambda: release.laptop.output(f"discovery leader {server}"), TIMEOUT_S, "the balancer")
+    assert findings(release.laptop, server) == []
 
 
 def test_status_through_a_forwarded_port_gives_no_advice_for_hosts(release):

@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import signal
 import socket
 import subprocess
 
@@ -54,14 +55,28 @@ def balancer(request, secured, tmp_path):
         yield f"{scheme}://127.0.0.1:{port}"
 
 
-def test_status_finds_the_same_as_at_a_node(secured, balancer):
-    def findings(server):
-        credentials = f"--token-file={secured.token_file}", f"--ca-file={secured.node.home}/ca.pem"
-        result = run_cli("status", "--json", f"--server={server}", *credentials, code=None)
-        assert result.stdout, result.stderr
-        report = json.loads(result.stdout)
-        return [each for each in report["findings"] if "slow disk" not in each["what"]]
+def findings(secured, server):
+    """Return what `status` finds, apart from the slow disk of a busy machine. Raises OSError without a report."""
+    credentials = f"--token-file={secured.token_file}", f"--ca-file={secured.node.home}/ca.pem"
+    result = run_cli("status", "--json", f"--server={server}", *credentials, code=None)
+    if not result.stdout:
+        raise OSError(result.stderr)
+    return [each for each in json.loads(result.stdout)["findings"] if "slow disk" not in each["what"]]
 
-    eventually(lambda: findings(secured.node.url) == [], 60, "a healthy cluster")
+
+def test_status_finds_the_same_as_at_a_node(secured, balancer):
+    eventually(lambda: findings(secured, secured.node.url) == [], 60, "a healthy cluster")
     for _ in range(3):
-        assert findings(balancer) == []
+        assert findings(secured, balancer) == []
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("balancer", ["connections"], indirect=True)
+def test_balancer_does_not_hide_a_frozen_node(secured, balancer):
+    frozen = secured.cluster.followers()[0]
+    frozen.signal_processes(signal.SIGSTOP)
+    try:
+        down = eventually(lambda: [each for each in findings(secured, balancer) if "is down" in each["what"]], 120)
+    finally:
+        frozen.signal_processes(signal.SIGCONT)
+    assert [each["node"] for each in down] == [frozen.id]

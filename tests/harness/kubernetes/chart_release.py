@@ -115,9 +115,14 @@ class ChartRelease:
         self.laptop.output("echo nameserver 127.0.0.53 >/etc/resolv.conf")
         no_dns_of_pods = "chain far { type filter hook prerouting priority 0; udp sport 8600 drop; }"
         self.laptop.output(f"nft 'table ip far {{ {no_dns_of_pods}; }}'")
-        for machine, pods in ((self.client, self.pods), (self.laptop, self.pods[:1])):
-            backends = " ".join(f"{pod.address}:8500" for pod in pods)
-            machine.start(f"exec {sys.executable} {balancer.__file__} 8500 {backends}", "balancer.log")
+        self.balance(self.client, 8500, self.pods)
+        self.balance(self.laptop, 8500, self.pods[:1])
+
+    @staticmethod
+    def balance(machine: Machine, port: int, pods: list[Machine]) -> None:
+        """Pass the connections to a machine's port on to the API of some pods, in turn."""
+        backends = " ".join(f"{pod.address}:8500" for pod in pods)
+        machine.start(f"exec {sys.executable} {balancer.__file__} {port} {backends}", "balancer.log")
 
     def start_pods(self) -> None:
         """Start the container ``setup`` of each pod, and then its node."""
