@@ -100,11 +100,11 @@ def speaks_for(access: Access, agent: str | None) -> bool:
 
 
 def require_follower(access: Access) -> None:
-    """Check that a client may read the feed, which has more than any other route shows. Raises Forbidden."""
+    """Check that a client may get what only edges need: the feed and the secrets of checks. Raises Forbidden."""
     may_have_keys = isinstance(access, EdgeAccess) or access.allows("read", acl.ALL_KEYS)
     if not (access.allows("read") and speaks_for(access, None) and may_have_keys):
         raise Forbidden(
-            "only an edge may read the feed: run `discovery join` on its host, or pass it a token from "
+            "only an edge may read this: run `discovery join` on its host, or pass it a token from "
             f"`discovery tokens create edges --allow read --allow {AGENT_RULE}`. Other programs can use /api/v1/watch"
         )
 
