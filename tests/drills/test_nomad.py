@@ -158,7 +158,9 @@ def test_tasks_keep_their_checks_through_a_handover_and_back(tmp_path: Path) -> 
 
         stop_joined_edge(host, host.output(f"{join} --http-port 8510 --dns-port 8610"))
         host.output("cd /var/lib/discovery; mkdir spare; cp -p agent-id spare/")
-        handover = f"DISCOVERY_TOKEN={token} discovery sync consul-handover --source :8500 --server :8510"
+        rules = "--allow register:default --allow 'read:key:sync/consul/consul/*' --allow 'read:key:consul/kv/*'"
+        for_handover = node.output(f"discovery tokens create handover {rules}").strip()
+        handover = f"DISCOVERY_TOKEN={for_handover} discovery sync consul-handover --source :8500 --server :8510"
 
         with unchanged_dns(sides, {"shop": True, "v1.shop": True, "sick": False, "nomad": True, "nomad-client": True}):
             spare = start_edge(host, "spare", SPARE)
