@@ -36,7 +36,7 @@ LONG_maintenance := $(call files,drills,addresses audit_hosts client_files distr
 	$(call files,integration,enroll host_commands join_command setup_hosts)
 LONG_containers := $(call files,drills,compose_hosts container* debian_container* debian_hooks debian_names debian_stop_tracking) \
 	$(call files,integration,cni engines)
-LONG_network := $(call files,drills,compose_example debian_calls debian_clustered debian_dead_servers debian_docker_29 debian_environments) \
+LONG_network := $(call files,drills,compose_example overlay_removal debian_calls debian_clustered debian_dead_servers debian_docker_29 debian_environments) \
 	$(call files,drills,debian_firewalls debian_late_listeners debian_network_faults debian_overlay* debian_own_names) \
 	$(call files,drills,debian_project* debian_service_* debian_shared_proxy)
 LONG_packages := $(filter-out $(LONG_containers) $(LONG_network),$(call files,drills,debian_*)) \
@@ -62,7 +62,7 @@ some = $(addprefix $(call files,drills,$(1))::,$(2))
 
 # One ordinary mistake gives no wrong answer and loses no data: a command on the wrong host, a cloned machine, a wiped
 # disk, a needless recovery or the wrong backup.
-RELEASE_mistakes := $(call files,drills,debian_project_hosts promotion_fence recover_undo recovery_backups) $(call files,integration,promotion) \
+RELEASE_mistakes := $(call files,drills,debian_project_hosts overlay_removal promotion_fence recover_undo recovery_backups) $(call files,integration,promotion) \
 	$(call some,host_identity,test_clone_of_an_edge_is_refused_and_reported test_clone_of_a_node_cannot_take_its_place) \
 	$(call some,recovery,test_wiped_node_is_refused_until_it_is_removed_and_added_again)
 

@@ -7,7 +7,7 @@ from harness.containers import namespace_projects as projects
 from harness.containers.namespace_projects import FAILED, call, up, wait_for
 from harness.waiting import eventually
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.system, pytest.mark.long, pytest.mark.timeout(300)]
 
 
 def test_removal_lists_its_victims_and_keeps_an_inactive_copy_fenced(tmp_path):

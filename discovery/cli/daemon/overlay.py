@@ -99,7 +99,6 @@ def remove(yes: bool, config_dir: Path | None, timeout_s: float) -> None:
         daemon = overlay_removal.remove(layout, timeout_s, progress, is_confirmed=yes)
     config = daemon.config
     click.echo(f"{config.id} does not have the overlay now\n{output.fields(daemon.runner.instructions())}")
-    output.note("note: calls between its containers and other hosts now need published ports or routes")
     if config.containers.environment:
         output.note(f"note: it stays in the environment {config.containers.environment}")
 
