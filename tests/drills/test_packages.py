@@ -423,12 +423,14 @@ class TestInstalledPackage:
     def test_daemon_ignores_the_python_settings_of_its_caller(self, host: Host) -> None:
         host.write("/srv/lib/msgspec.py", "raise SystemExit('the module of the caller')")
         host.write(f"/root/.local/lib/python{PYTHON}/site-packages/usercustomize.py", "raise SystemExit('user site')")
-        assert "n1 is ready" in host.output("cd /srv/lib; PYTHONPATH=/srv/lib PYTHONHOME=/srv discovery init")
+        assert "n1 is ready" in host.output(
+            "cd /srv/lib; PYTHONPATH=/srv/lib PYTHONHOME=/srv discovery init --no-systemd"
+        )
         assert host.show("ActiveState") == "inactive"
         host.output("kill $(pgrep --exact discovery); while pgrep -f [/]versions/; do sleep 0.1; done")
 
     def test_removal_keeps_the_files_of_a_daemon_outside_systemd(self, host: Host) -> None:
-        host.output(f"discovery init && {REGISTER}")
+        host.output(f"discovery init --no-systemd && {REGISTER}")
 
         assert "These processes still run" in host.output("apt remove --yes discovery")
 

@@ -1,22 +1,26 @@
 """``discovery overlay``: add, remove and run the overlay of this host, and list the hosts that have it."""
 
+import contextlib
 import os
 from pathlib import Path
 
 import click
 
+from discovery.base.errors import ConfigError
 from discovery.cli.common import decoding, options, output
 from discovery.cli.common.command import Group
 from discovery.cli.daemon import overlay_openings
 from discovery.cli.setup import commands
 from discovery.client import http
 lazy from discovery.base.config.loader import load_with_errors
+lazy from discovery.base.config.schema import Config, Containers
 lazy from discovery.base.reserved_keys.overlay_blocks import OverlayHosts
 lazy from discovery.base.system import log, process
 lazy from discovery.cli.setup import containers, engine_setting, overlay_removal, overlay_runner, runners, steps
 lazy from discovery.cli.setup import overlay as setup
 lazy from discovery.containers import lock
 lazy from discovery.containers.model import overlay_files
+lazy from discovery.containers.model.settings import PRIVILEGED
 lazy from discovery.containers.network.kernel import control, nftables
 lazy from discovery.containers.network.process import main
 
@@ -140,12 +144,12 @@ def run(file: Path) -> None:
 
     It registers this host's containers and writes their rules. It needs CAP_NET_ADMIN, CAP_NET_RAW and the engines'
     sockets. The tunnel and the rules stay when it exits. It executes itself again on SIGHUP, and when the daemon starts
-    with other settings for containers.
+    with other settings for containers. Its engines, its environment and its rules for access come only from FILE.
     """
-    config, _ = load_with_errors(file, {}, {})  # it names files that this process cannot read
-    if not config.containers.overlay:
-        message = f"{file} is invalid, or does not set containers.overlay"
-        output.fail(message, code=2, hint="correct the file, or run `discovery overlay add`")
+    try:
+        config = _read_config(file)
+    except ConfigError as error:
+        output.fail(error.detail, code=2, hint="correct the file, or run `discovery overlay add`")
     directory = Path(config.data_dir, overlay_files.DIRECTORY)
     log.setup(config.log.format, config.log.level, process="overlay")
     process.raise_file_limit()
@@ -156,11 +160,29 @@ def run(file: Path) -> None:
     except OSError as error:
         output.fail(str(error), hint="start the daemon first, and run this as root")
 
+    def read_options() -> Containers:
+        with contextlib.suppress(ConfigError):
+            return _read_config(file).containers
+        return config.containers  # an edit since the start has broken the file
+
     arguments = overlay_runner.command(file)  # loads its code now: by the restart, pip may have replaced it
-    must_restart = main.run(directory)
+    must_restart = main.run(directory, read_options)
     if must_restart:
         log.flush()
         os.execv(arguments[0], arguments)  # noqa: S606
+
+
+def _read_config(file: Path) -> Config:
+    """Return the configuration of the container process. Raises ConfigError."""
+    config, raw = load_with_errors(file, {}, {})  # most errors do not count: it names files that this user cannot read
+    for error in raw.errors:
+        section, _, name = error.errors[0].field.partition(".") if error.errors else ("", "", "")
+        # The default in place of an invalid or misspelled option might take the host out of its environment.
+        if section == "containers" and (name in PRIVILEGED or name not in Containers.__struct_fields__):
+            raise error
+    if not config.containers.overlay:
+        raise ConfigError(f"{file} is invalid, or does not set containers.overlay")
+    return config
 
 
 @overlay.command()

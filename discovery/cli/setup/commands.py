@@ -188,10 +188,15 @@ environment_options: Final = options.combined(
     click.option("--no-environment", is_flag=True, help="Take this host out of its environment"),
 )
 _host_options: Final = options.combined(
-    click.option("--systemd", is_flag=True, help="Install and start discovery.service; needs root"),
     click.option(
-        "--container-network",
-        is_flag=True,
+        "--systemd/--no-systemd",
+        default=None,
+        help="Install and start discovery.service; needs root  [default: as root with the default directories, "
+        "if systemd runs]",
+    ),
+    click.option(
+        "--container-network/--no-container-network",
+        default=None,
         help="Register this host's containers, serve them DNS, and connect them to those of other hosts; needs root",
     ),
     environment_options,
@@ -577,18 +582,31 @@ def _take_overlay_options(flags: dict[str, Any]) -> OverlayOptions:
 def _settings(config_dir: Path | None, containers: Sequence[str] = (), **flags: Any) -> Options:
     if flags["timeout_s"] <= 0 or flags.get("cert_lifetime_s") == 0:
         raise click.UsageError("--wait and --cert-lifetime must be longer than 0")
+    declines_network = flags.get("container_network") is False
+    if declines_network and _asks_for_network(flags):
+        raise click.UsageError("--no-container-network cannot be combined with an option of the container network")
     overlay = _take_overlay_options(flags)
     default = default_layout(os.geteuid() == 0, os.environ)
     layout = Layout(config_dir or default.config_dir, flags["data_dir"] or default.data_dir)
-    if overlay.is_implied and not containers:
+    if flags["systemd"] is None:
+        with running(layout):
+            existing = steps.existing(layout)[0] if layout.config.exists() else layout
+            flags["systemd"] = runners.prefers_systemd(existing)
+    if overlay.is_implied and not containers and not declines_network:
         return steps.Options(layout, **flags)
     configured: Sequence[str] = ()
     if layout.config.exists():
         with running(layout):
-            configured = steps.existing(layout)[1].containers.engines
+            current = steps.existing(layout)[1].containers
+            if declines_network and current.overlay:
+                raise SetupError("this host has the container network", "to leave it, run `discovery overlay remove`")
+        configured = current.engines
+    if declines_network and not containers:
+        return steps.Options(layout, **flags)
     engines = _engines(containers or configured or [""], layout, flags["systemd"])
     keeps_what_it_has = overlay.is_implied and configured
-    return steps.Options(layout, engines=engines, overlay=None if keeps_what_it_has else overlay, **flags)
+    has_none = keeps_what_it_has or declines_network
+    return steps.Options(layout, engines=engines, overlay=None if has_none else overlay, **flags)
 
 
 def _engines(values: Sequence[str], layout: Layout, systemd: bool) -> Sequence[str]:
@@ -665,7 +683,7 @@ def _summary(daemon: LocalDaemon, profile_file: Path, *, is_cut_off: bool = Fals
         ("dns", ", ".join(config.dns.listen)),
         ("config", daemon.layout.config),
         ("profile", profile_file),
-        *runners.installed(daemon.layout, daemon.is_edge).instructions(),  # a repeated command may omit --systemd
+        *runners.installed(daemon.layout, daemon.is_edge).instructions(),
     ]
     role = "an edge" if daemon.is_edge else "a voting node"
     state = f"has joined as {role}, but NAT blocks its container network" if is_cut_off else f"is ready as {role}"

@@ -216,7 +216,7 @@ def _advice_about_engines(config: Config, address: str) -> Iterator[Condition]:
         yield _NO_NAME_SERVER
     flaws: list[tuple[str, resolvers.Flaw]] = []
     for url in config.containers.engines:
-        if not url.startswith(_UNIX):  # the files of a remote engine are on its own host
+        if not engine_survey.is_on_this_host(url):  # the files of a remote engine are on its own host
             continue
         try:
             found = engine_survey.survey(url)

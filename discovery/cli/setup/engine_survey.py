@@ -14,11 +14,14 @@ from discovery.cli.setup.errors import SetupError
 from discovery.containers.model import resolvers
 from discovery.containers.model.container import Container, EngineNetwork
 from discovery.containers.model.releases import Release
+lazy from discovery.containers.network.kernel import routing
+lazy from discovery.containers.network.model import engine_place
 lazy from discovery.containers.tracker.engine import Engine, EngineUnavailable
 lazy from discovery.containers.tracker.resolver_watcher import own_addresses
 
 RESOLV_CONF_BYTES_MAX: Final = 64 * 1024  # the container can write that file
 STOPPED_MAX: Final = 50  # containers to inspect; an engine can have thousands, and Docker lists the newest first
+_UNIX: Final = "unix://"
 
 
 class NoEngine(SetupError):
@@ -62,6 +65,33 @@ def networks(url: str) -> dict[str, EngineNetwork]:
         return _ask(url, lambda engine: engine.list_networks())
     except NoEngine:
         return {}
+
+
+def place(url: str) -> engine_place.Place:
+    """Return whether the engine at a URL runs as root on this host. One that does not respond is in doubt."""
+    try:
+        owner = os.stat(url.removeprefix(_UNIX)).st_uid if url.startswith(_UNIX) else None
+    except OSError:
+        return engine_place.ELSEWHERE
+    state = routing.observe()
+    by_url = engine_place.judge(url, owner, (), state, is_podman=False)
+    if not by_url.doubt:
+        return by_url
+
+    async def ask(engine: Engine) -> engine_place.Place:
+        await engine.version()
+        listed = (await engine.list_networks()).values()
+        return engine_place.judge(url, owner, listed, state, is_podman=engine.release.product == "Podman")
+
+    try:
+        return _ask(url, ask)
+    except NoEngine:
+        return by_url
+
+
+def is_on_this_host(url: str) -> bool:
+    """Return whether an engine's files and processes are here. That includes a rootless one."""
+    return url.startswith(_UNIX) or place(url).is_local
 
 
 async def _inspect_running(engine: Engine) -> list[Container]:

@@ -30,7 +30,7 @@ DEFAULT_TTL_S: Final = 24 * 3600.0
 CONTAINERS_HINT: Final = "run `discovery tokens join --edge --containers` on a node, and the printed command here"
 _COMMAND_WORDS: Final = re.compile(
     r"^\W*(?:sudo\s+)?discovery\s+(?:join|login)\s"
-    r"|(?<!\S)--(?:edge|systemd|container\S*|overlay\S*|environment=\S*)(?!\S)"
+    r"|(?<!\S)--(?:no-)?(?:edge|systemd|container\S*|overlay\S*|environment=\S*)(?!\S)"
 )
 
 

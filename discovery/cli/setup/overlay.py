@@ -4,10 +4,12 @@ import asyncio
 import contextlib
 import dataclasses
 import os
+import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
+import click
 import msgspec
 
 from discovery.api.schema.responses.agents import Agents
@@ -36,7 +38,7 @@ from discovery.containers.model import overlay_files
 from discovery.containers.model.overlay_files import InstalledNetwork
 from discovery.containers.model.selection import Sources
 from discovery.containers.network.kernel import control, probes
-from discovery.containers.network.model import plan
+from discovery.containers.network.model import engine_place, plan
 
 PROBE_ROUNDS: Final = 3  # the peers need a moment to learn of a new host
 PROBED_PEERS_MAX: Final = 32
@@ -74,11 +76,29 @@ def unmet_need(engines: Sequence[str], address: str) -> str:
     """Return what a host lacks to run the network's rules, or an empty string."""
     if os.geteuid() != 0:
         return "root"
-    if not any(socket.stat().st_uid == 0 for socket in containers.sockets_of(engines)):
+    if all(engine_survey.place(url) == engine_place.ELSEWHERE for url in engines):
         return "a local engine that runs as root"
     if not plan.is_routable(address):
         return f"an IPv4 address that other hosts reach, not {address}"
     return "nftables and iproute2" if control.missing_program() else ""
+
+
+def follows_from_containers(wanted: OverlayOptions, engines: Sequence[str], address: str) -> bool:
+    """Return whether a bare ``--containers`` gives this host the network. In doubt, ask, or raise SetupError."""
+    if unmet_need(engines, address):
+        return False
+    places = {url: engine_survey.place(url) for url in engines}
+    doubts = [f"{url}: {place.doubt}" for url, place in places.items() if place.doubt]
+    if engine_place.LOCAL in places.values() or not doubts:
+        return True
+
+    message = f"cannot tell whether the engine runs as root on this host ({'; '.join(doubts)})"
+    if not wanted.is_confirmed and sys.stdin is not None and sys.stdin.isatty():
+        output.note(f"{message}. Only then can its containers have the container network.")
+        with contextlib.suppress(click.Abort):
+            return click.confirm("Does it?", default=None, err=True)
+    hint = "nothing has changed. If it does, add --container-network. To only register its containers, add "
+    raise SetupError(message, f"{hint}--no-container-network")
 
 
 def check(wanted: OverlayOptions, address: str, is_new_host: bool = False) -> None:
@@ -306,5 +326,5 @@ def summary(daemon: LocalDaemon) -> str:
     if not _has_service_addresses(daemon):
         lines.append(_ADDRESSES_OFF)
     if not overlay_runner.DROP_IN.exists():
-        lines.append("\nWithout --systemd, nothing restarts the network. After a reboot, run `discovery overlay add`.")
+        lines.append("\nWithout systemd, nothing restarts the network. After a reboot, run `discovery overlay add`.")
     return "\n".join(lines)

@@ -23,7 +23,17 @@ from discovery.base.system import atomic_file, syscalls
 from discovery.base.text import printable
 from discovery.cli.setup import programs
 from discovery.cli.setup.errors import SetupError
-from discovery.cli.setup.layout import PRIVATE, PUBLIC, SYSTEM_DATA_DIR, Layout, delete, make_way, write, write_setting
+from discovery.cli.setup.layout import (
+    PRIVATE,
+    PUBLIC,
+    SYSTEM_DATA_DIR,
+    Layout,
+    default_layout,
+    delete,
+    make_way,
+    write,
+    write_setting,
+)
 from discovery.client import known_cluster
 from discovery.supervisor import upgrade_status
 
@@ -39,6 +49,8 @@ OVERLAY_ENGINE_DROP_IN: Final = UNIT.with_name("discovery-overlay.service.d") / 
 PODMAN_SOCKET: Final = Path("/run/podman/podman.sock")
 PODMAN_DROP_IN: Final = UNIT.with_name("podman.socket.d") / "discovery.conf"
 QUADLET_DROP_IN: Final = Path("/etc/containers/systemd/container.d/discovery.conf")  # for all Quadlets, from Podman 5
+SYSTEMD_MARKER: Final = Path("/run/systemd/system")  # see sd_booted(3)
+FIRST_PROCESS_NAME: Final = Path("/proc/1/comm")
 MANAGED_DIR: Final = "managed"
 USER: Final = "discovery"
 PODMAN_GROUP: Final = "discovery-podman"  # it has no member, so only a unit that names it gets it
@@ -331,7 +343,7 @@ def _read_drop_in(path: Path) -> str:
 
 def _socket_group(path: Path) -> str:
     """Return the group with which the unit can use an engine's socket."""
-    _check_visible(path, "use the socket of an engine that runs as root, or omit --systemd")
+    _check_visible(path, "use the socket of an engine that runs as root, or pass --no-systemd")
     if path.resolve() == PODMAN_SOCKET:
         _share_podman_socket()
     status = path.stat()
@@ -372,15 +384,34 @@ def installed(layout: Layout, is_edge: bool) -> Runner:
     return Detached(layout, is_edge)
 
 
+def is_systemd_running() -> bool:
+    """Return whether systemd manages this process's host. A container or a chroot may see only its /run or /proc."""
+    with contextlib.suppress(OSError):
+        return SYSTEMD_MARKER.is_dir() and FIRST_PROCESS_NAME.read_bytes() == b"systemd\n"
+    return False
+
+
+def prefers_systemd(layout: Layout) -> bool:
+    """Return whether a setup without ``--systemd`` and ``--no-systemd`` uses the unit. A repeated one keeps its way."""
+    if os.geteuid() != 0 or not is_systemd_running():
+        return False
+    if layout.config.exists():
+        if isinstance(installed(layout, is_edge=False), Systemd):
+            return True
+        if layout.log.exists():  # only a detached daemon has one; otherwise the first setup was interrupted
+            return False
+    return layout == default_layout(is_root=True, environ={})
+
+
 def check_systemd(layout: Layout) -> None:
     """Check that the unit can be installed, and that it can see the program and the directories."""
     if os.geteuid() != 0:
         raise SetupError("--systemd needs root", "run this with sudo, or omit --systemd to run as this user")
     if not programs.succeeds("systemctl", "show", "--property=Version"):
-        raise SetupError("--systemd needs systemd, which does not run on this host", "omit --systemd")
+        raise SetupError("the unit needs systemd, which does not respond on this host", "pass --no-systemd")
     code = (Path(program()[0]), Path(sys.executable), Path(discovery.__file__).parent)
     for path in code:
-        _check_visible(path, "install the program in /opt/discovery (docs/install.md), or omit --systemd")
+        _check_visible(path, "install the program in /opt/discovery (docs/install.md), or pass --no-systemd")
         _check_readable(path)
     for path in (layout.config_dir, layout.data_dir):
         _check_visible(path, "omit --config-dir and --data-dir")

@@ -146,7 +146,8 @@ def join(options: Options, token: JoinToken, progress: Progress) -> LocalDaemon:
 
 def _for_address(options: Options, address: str) -> Options:
     """Return the options without the network that ``--containers`` implies, if its rules cannot run."""
-    if options.overlay and options.overlay.is_implied and overlay.unmet_need(options.engines, address):
+    wanted = options.overlay
+    if wanted and wanted.is_implied and not overlay.follows_from_containers(wanted, options.engines, address):
         return dataclasses.replace(options, overlay=None)
     return options
 

@@ -1,6 +1,16 @@
 """The container tracker's settings, from the options of ``discovery track`` or from a daemon. No I/O."""
 
+from typing import Final
+
 import msgspec
+
+lazy from discovery.base.config.schema import Containers
+
+PRIVILEGED: Final = (
+    "engines", "listen", "network", "compose", "registrator", "registrator_internal", "registrator_strict", "overlay",
+    "overlay_public", "private_projects", "environment",
+)  # fmt: skip
+"""The settings that choose what the container process connects to and listens on, and which containers it opens."""
 
 
 class TrackerSettings(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -41,6 +51,10 @@ class TrackerSettings(msgspec.Struct, frozen=True, omit_defaults=True):
     dns_listen: tuple[str, ...] = ()
     private_projects: bool = False
     environment: str = ""
+
+    def with_options(self, options: Containers) -> TrackerSettings:
+        """Return these settings with the :data:`PRIVILEGED` ones of a configuration."""
+        return msgspec.structs.replace(self, **{name: getattr(options, name) for name in PRIVILEGED})
 
 
 class ChildSettings(msgspec.Struct, frozen=True):

@@ -31,7 +31,7 @@ from discovery.containers.model.messages import Bye, Doubts, LeasedInstance, Sta
 from discovery.containers.model.selection import Sources
 from discovery.containers.model.settings import TrackerSettings
 from discovery.containers.tracker import takeover
-from discovery.containers.tracker.daemon import Daemon
+from discovery.containers.tracker.daemon import Daemon, ReadOptions
 from discovery.containers.tracker.direct_renewal import DirectRenewal
 from discovery.containers.tracker.inventory import Inventory
 from discovery.containers.tracker.name_watcher import NameBoard, NameWatcher
@@ -257,6 +257,7 @@ class Tracker:
                 if daemon.is_greeted and (own or self._swept_engines):
                     flaws = (flaw for watcher in self._resolvers for flaw in watcher.flaws())
                     raised = [*own, *self._network_conditions(), *self._advice, *resolvers.conditions(flaws)]
+                    raised += daemon.conditions()
                     daemon.link.send(Status(conditions.bounded(raised)))
                     self._report_watched()
                 await wait_for_event(self._daemon_returned, REPORT_INTERVAL_S)
@@ -372,11 +373,16 @@ def run_until_signal(job: Callable[[asyncio.Event], Awaitable[None]]) -> None:
         asyncio.run(main())
 
 
-async def serve(directory: Path, stop: asyncio.Event, make_network: MakeNetwork | None = None) -> None:
+async def serve(
+    directory: Path,
+    stop: asyncio.Event,
+    make_network: MakeNetwork | None = None,
+    read_options: ReadOptions | None = None,
+) -> None:
     """Run a daemon's container process until ``stop`` is set. New settings set it too."""
     allow_more_threads()
     with short_path(directory) as path:
-        daemon = Daemon(path, on_new_settings=stop.set)
+        daemon = Daemon(path, stop.set, read_options)
         async with asyncio.TaskGroup() as group:
             connection = group.create_task(daemon.run())
             # Even a process that is stopped at once renews the leases, if its daemon is up.
@@ -384,6 +390,5 @@ async def serve(directory: Path, stop: asyncio.Event, make_network: MakeNetwork 
             while not (daemon.greeting.done() or stop.is_set()):
                 await asyncio.wait([daemon.greeting], timeout=GREETING_S_MAX)
             if daemon.greeting.done():
-                settings = daemon.greeting.result().settings
-                await Tracker(settings, daemon.client, daemon=daemon, make_network=make_network).run(stop)
+                await Tracker(daemon.settings, daemon.client, daemon=daemon, make_network=make_network).run(stop)
             connection.cancel()

@@ -16,19 +16,9 @@ def tracker_settings(settings: NodeSettings) -> TrackerSettings:
         engines=containers.engines,
         host=containers.host or config.id,
         host_address=containers.host_address or _external_address(settings) or _route_address(config.edge.follow),
-        network=containers.network,
-        listen=containers.listen,
-        compose=containers.compose,
-        registrator=containers.registrator,
-        registrator_internal=containers.registrator_internal,
-        registrator_strict=containers.registrator_strict,
         dns_listen=config.dns.listen,
-        overlay=containers.overlay,
-        overlay_public=containers.overlay_public,
-        private_projects=containers.private_projects,
-        environment=containers.environment,
         agent=config.id,
-    )
+    ).with_options(containers)
 
 
 def _external_address(settings: NodeSettings) -> str:

@@ -1,5 +1,6 @@
 """Compare the traffic that this host needs with the rules of its active firewalls."""
 
+import contextlib
 import os
 import socket
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -13,6 +14,7 @@ from discovery.base.config.addresses import advertised_host, parse_ip, split_add
 from discovery.base.config.schema import Config
 from discovery.base.system import netlink
 from discovery.cli.common import output
+from discovery.cli.setup import engine_survey
 from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.firewall import firewalld, nftables, traffic, ufw
 from discovery.cli.setup.firewall.traffic import Address, Subnet, Surroundings, Traffic
@@ -120,4 +122,9 @@ def _subnets() -> list[Subnet]:
 def _engines(urls: Sequence[str]) -> list[str]:
     """Return the kinds of the engines on this host. Docker's socket may be a link to Podman's."""
     sockets = [os.path.realpath(url.removeprefix(_UNIX)) for url in urls if url.startswith(_UNIX)]
-    return list(dict.fromkeys(traffic.PODMAN if "podman" in path else traffic.DOCKER for path in sockets))
+    kinds = [traffic.PODMAN if "podman" in path else traffic.DOCKER for path in sockets]
+    for url in urls:
+        if not url.startswith(_UNIX) and engine_survey.is_on_this_host(url):
+            with contextlib.suppress(engine_survey.NoEngine):
+                kinds.append(traffic.PODMAN if engine_survey.identify(url).product == "Podman" else traffic.DOCKER)
+    return list(dict.fromkeys(kinds))

@@ -6,14 +6,13 @@ import socket
 from collections.abc import Callable, Iterator, Mapping
 from ipaddress import IPv4Address
 from typing import Final
-from urllib.parse import urlsplit
 
 from msgspec.structs import replace
 
 from discovery.base.conditions import Condition
-from discovery.base.reserved_keys.agents import is_loopback
 from discovery.containers.model.container import EngineNetwork, Inspected
-from discovery.containers.tracker.engine import Engine
+from discovery.containers.network.model import engine_place
+from discovery.containers.network.model.host import HostState
 from discovery.containers.tracker.inventory import Reader
 from discovery.containers.tracker.watcher import EngineWatcher
 
@@ -37,13 +36,31 @@ class LocalEngine(Reader):
         self._watcher = watcher
         self._gateways: dict[str, str] = {}  # by container
         self._is_foreign = False
+        self._state = HostState()
+        self._socket_owner: int | None = 0 if self.inventory.engine.is_socket else None
         watcher.on_exit = on_change  # a death must not wait for the engine
         self.inventory.readers.append(self)
 
+    def on_host(self, state: HostState) -> None:
+        """Note the host's links. They show whether an engine behind a proxy is local."""
+        self._state = state
+        self._locate()
+
+    def _locate(self) -> None:
+        inventory = self.inventory
+        listed = inventory.networks.values()
+        place = engine_place.judge(
+            inventory.engine.url, self._socket_owner, listed, self._state, is_podman=inventory.is_podman
+        )
+        self._is_foreign = not place.is_local
+        self.networks = {} if self._is_foreign else inventory.networks
+        self.error = "" if self._is_foreign else inventory.networks_error
+
     def on_networks(self) -> None:
-        self._is_foreign = _is_foreign(self.inventory.engine, self._is_foreign)
-        self.networks = {} if self._is_foreign else self.inventory.networks
-        self.error = "" if self._is_foreign else self.inventory.networks_error
+        if self.inventory.engine.is_socket:
+            with contextlib.suppress(OSError):  # it has just stopped, and its containers may outlive it
+                self._socket_owner = os.stat(self.inventory.engine.path).st_uid
+        self._locate()
         self.is_known |= not self.error
         multihomed = (each for each in self._watcher.running.values() if len(each.networks) > 1)
         self._gateways = {each.id: _default_gateway(each.pid) for each in multihomed}
@@ -79,7 +96,7 @@ class LocalEngine(Reader):
         """Yield why the engine's containers get no cluster addresses."""
         what = f"gives no cluster addresses to new containers of {self.inventory.engine.path}"
         if self._is_foreign:
-            remedy = "publish their ports, or use an engine that runs as root on this host"
+            remedy = "publish their ports, or use an engine that runs as root on this host, through a socket of root"
             yield Condition("overlay", f"{what}, which is rootless or remote", remedy, "advice")
         elif self.error:
             remedy = "start the engine; a socket proxy must allow /networks"
@@ -93,13 +110,3 @@ def _default_gateway(pid: int) -> str:
             if destination == _ANY_DESTINATION:
                 return str(IPv4Address(socket.ntohl(int(gateway, 16))))
     return ""
-
-
-def _is_foreign(engine: Engine, was_foreign: bool) -> bool:
-    """Return whether an engine's bridges are elsewhere. Their addresses may belong to other containers here."""
-    if engine.is_socket:
-        try:
-            return os.stat(engine.path).st_uid != 0  # a rootless engine has its own network namespace
-        except OSError:  # it has just stopped, and its containers may outlive it
-            return was_foreign
-    return not is_loopback(urlsplit(engine.url).hostname or "")

@@ -48,7 +48,7 @@ from discovery.containers.network.process.engines import LocalEngine
 from discovery.containers.network.process.membership import OverlayMembership
 from discovery.containers.network.process.project_roles import ProjectRoles
 from discovery.containers.tracker import main as tracker
-from discovery.containers.tracker.daemon import Daemon
+from discovery.containers.tracker.daemon import Daemon, ReadOptions
 from discovery.containers.tracker.plan import ClaimSink
 from discovery.containers.tracker.resolver_watcher import own_addresses
 from discovery.containers.tracker.tasks import TrackerTasks
@@ -85,7 +85,7 @@ class Overlay:
     """
 
     def __init__(self, directory: Path, daemon: Daemon, options: Options, sink: ClaimSink, tasks: TrackerTasks) -> None:
-        self._settings = settings = daemon.greeting.result().settings
+        self._settings = settings = daemon.settings
         self._options = options
         self._link = daemon.link
         self._woken = asyncio.Event()
@@ -305,6 +305,8 @@ class Overlay:
         self._applied = None
         bridges_before = self._state.bridges
         self._state = await asyncio.to_thread(control.observe)
+        for engine in self._engines:
+            engine.on_host(self._state)
         if self._state.bridges != bridges_before:  # a new one may be internal
             for engine in self._engines:
                 engine.inventory.refresh_networks()
@@ -454,14 +456,14 @@ class Overlay:
         self.has_started = True
 
 
-def run(directory: Path) -> bool:
+def run(directory: Path, read_options: ReadOptions) -> bool:
     """Run until a signal, or until the settings change. Return whether to start again, as after SIGHUP."""
     logger.info("container process started", extra={"version": __version__})
     fences.close_after_boot(directory, boot_id())
     project_roles.accept_takeover(directory, boot_id())
     Notifier().ready("running")  # the engines start only now
     with process.signal_pipe((*_STOP_SIGNALS, signal.SIGHUP)) as signals:
-        asyncio.run(serve(directory, signals))
+        asyncio.run(serve(directory, signals, read_options))
         # A request to stop may arrive while the tasks end for a restart. From here on, one ends the process at once.
         for number in _STOP_SIGNALS:
             signal.signal(number, signal.SIG_DFL)
@@ -472,7 +474,7 @@ def run(directory: Path) -> bool:
     return _STOP_SIGNALS.isdisjoint(received)
 
 
-async def serve(directory: Path, signals: socket.socket) -> None:
+async def serve(directory: Path, signals: socket.socket, read_options: ReadOptions) -> None:
     """Run until the settings change, or until ``signals`` is readable. Read nothing from it."""
     loop = asyncio.get_running_loop()
     stop = asyncio.Event()
@@ -492,7 +494,7 @@ async def serve(directory: Path, signals: socket.socket) -> None:
 
     async with asyncio.TaskGroup() as group:
         feeding = group.create_task(_feed_watchdog(Notifier()))
-        await tracker.serve(directory, stop, make_network)
+        await tracker.serve(directory, stop, make_network, read_options)
         feeding.cancel()
 
 

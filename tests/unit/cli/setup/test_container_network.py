@@ -1,6 +1,7 @@
 """The options ``--container-network`` and ``--environment``, and what adopting them lists."""
 
 import os
+import sys
 from types import SimpleNamespace
 
 import pytest
@@ -16,11 +17,13 @@ from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.layout import Layout
 from discovery.cli.setup.overlay import OverlayOptions
 from discovery.containers.model.selection import Sources
+from discovery.containers.network.model import engine_place
 from harness.cluster.cli import run_cli
 from harness.containers.samples import container
 
 RANGE = "10.210.0.0/16"
 PUBLIC = "198.51.100.1"
+PROXY = "tcp://127.0.0.1:2375"
 PLAIN = Sources(compose=True)
 PRIVATE = Sources(compose=True, private_projects=True)
 STAGING = Sources(compose=True, private_projects=True, environment="staging")
@@ -107,8 +110,8 @@ def test_overlay_alone_is_refused_with_the_command_that_adopts_the_network(tmp_p
 @pytest.fixture
 def engine(tmp_path, monkeypatch):
     """The URL of an engine that runs as root, for a command that runs as root."""
-    socket = SimpleNamespace(stat=lambda: SimpleNamespace(st_uid=0))
-    monkeypatch.setattr(overlay.containers, "sockets_of", lambda urls: [socket for url in urls if "unix" in url])
+    places = {"unix:///docker.sock": engine_place.LOCAL, PROXY: engine_place.Place(True, "it lists no bridge")}
+    monkeypatch.setattr(overlay.engine_survey, "place", lambda url: places.get(url, engine_place.ELSEWHERE))
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     monkeypatch.setattr(overlay.control, "missing_program", lambda: None)
     monkeypatch.setattr(commands, "_engines", lambda values, *_: [value or "unix:///docker.sock" for value in values])
@@ -147,6 +150,34 @@ def test_host_without_nftables_only_tracks_unless_it_asks_for_the_network(tmp_pa
 
     assert steps._for_address(settings(tmp_path, containers=[""]), "10.0.0.1").overlay is None
     assert steps._for_address(settings(tmp_path, container_network=True), "10.0.0.1").overlay
+
+
+@pytest.mark.parametrize(("is_terminal", "yes"), [(False, False), (True, True)])
+def test_doubt_that_nobody_can_settle_stops_with_both_options(tmp_path, engine, monkeypatch, is_terminal, yes):
+    monkeypatch.setattr(sys, "stdin", SimpleNamespace(isatty=lambda: is_terminal))
+    with pytest.raises(SetupError, match="it lists no bridge") as raised:
+        steps._for_address(settings(tmp_path, containers=[PROXY], yes=yes), "10.0.0.1")
+    assert "add --container-network" in raised.value.hint
+    assert "add --no-container-network" in raised.value.hint
+
+
+@pytest.mark.parametrize("answer", [True, False])
+def test_user_at_a_terminal_settles_a_doubt(tmp_path, engine, monkeypatch, answer):
+    monkeypatch.setattr(sys, "stdin", SimpleNamespace(isatty=lambda: True))
+    monkeypatch.setattr(overlay.click, "confirm", lambda *_, **__: answer)
+    assert bool(steps._for_address(settings(tmp_path, containers=[PROXY]), "10.0.0.1").overlay) == answer
+
+
+@pytest.mark.parametrize("choice", [True, False])
+def test_option_settles_a_doubt(tmp_path, engine, choice):
+    options = steps._for_address(settings(tmp_path, containers=[PROXY], container_network=choice), "10.0.0.1")
+    assert options.engines == [PROXY]
+    assert bool(options.overlay) == choice
+
+
+def test_network_cannot_be_declined_and_configured_at_once(tmp_path):
+    result = run_cli("init", f"--config-dir={tmp_path}/etc", "--no-container-network", "--environment=a", code=2)
+    assert "--no-container-network cannot be combined" in result.output
 
 
 def test_host_that_tracks_keeps_that_until_it_asks_for_the_network(tmp_path, engine):

@@ -34,6 +34,14 @@ def test_process_refuses_to_run_once_the_overlay_is_removed_from_the_file(tmp_pa
     assert "does not set containers.overlay" in " ".join(result.output.split())
 
 
+@pytest.mark.parametrize("line", ['environment = "Not valid"', 'enviroment = "staging"'])
+def test_process_does_not_leave_its_environment_because_of_a_typo(tmp_path, line):
+    file = tmp_path / "discovery.toml"
+    settings = f'overlay = "10.210.0.0/16"\nprivate_projects = true\n{line}'
+    file.write_text(f'data_dir = "{tmp_path}/none"\n[containers]\n{settings}\n')
+    assert "containers.envi" in run_cli("overlay", "run", f"--config={file}", code=2).output
+
+
 @pytest.mark.parametrize(
     ("command", "hint"),
     [

@@ -16,6 +16,7 @@ import pytest
 from msgspec.structs import replace
 
 from discovery.base import limits
+from discovery.base.config.schema import Containers
 from discovery.base.reserved_keys.overlay_blocks import OverlayHost, OverlayHosts
 from discovery.base.system.state_file import StateFile
 from discovery.base.traffic.calls import HostCalls
@@ -680,7 +681,8 @@ async def test_process_leaves_the_tunnel_when_it_stops_or_restarts(host, event):
     host.greet()
     triggers = {"edit": partial(host.greet, compose=True), "signal": partial(sender.send, bytes([signal.SIGTERM]))}
     with signals, sender:
-        process = asyncio.create_task(main.serve(host.directory, signals))
+        options = Containers(engines=(host.engine.tcp_url,), overlay=RANGE)
+        process = asyncio.create_task(main.serve(host.directory, signals, lambda: options))
         await until(lambda: host.report().block)
 
         triggers[event]()
@@ -703,7 +705,7 @@ async def test_process_leaves_the_tunnel_when_it_stops_or_restarts(host, event):
     ],
 )
 def test_request_to_stop_wins_over_a_restart(tmp_path, monkeypatch, first, while_ending, starts_again):
-    async def serve(directory, stop, make_network):
+    async def serve(directory, stop, make_network, read_options):
         if first != "edit":
             signal.raise_signal(first)
             await stop.wait()
@@ -712,7 +714,7 @@ def test_request_to_stop_wins_over_a_restart(tmp_path, monkeypatch, first, while
 
     monkeypatch.setattr(tracker, "serve", serve)
 
-    assert main.run(tmp_path) == starts_again
+    assert main.run(tmp_path, Containers) == starts_again
 
 
 def want_service(host, version, address, **fields):

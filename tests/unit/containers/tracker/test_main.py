@@ -14,12 +14,13 @@ import aiohttp
 import pytest
 from click.testing import CliRunner
 
+from discovery.base.config.schema import Containers
 from discovery.cli.daemon.track import default_host
 from discovery.cli.root import group
 from discovery.client.async_http import AsyncClient
 from discovery.containers.link import short_path
 from discovery.containers.model.messages import Greeting, Status
-from discovery.containers.model.settings import TrackerSettings
+from discovery.containers.model.settings import PRIVILEGED, TrackerSettings
 from discovery.containers.tracker import main
 from discovery.containers.tracker.daemon import Daemon
 from discovery.containers.tracker.main import Tracker
@@ -129,6 +130,32 @@ async def test_daemon_with_other_settings_gets_no_status_from_the_old_process(tm
 
     assert calls == ["restart"]
     assert not daemon.is_greeted
+
+
+async def test_link_cannot_change_the_privileged_settings(tmp_path):
+    options = Containers(engines=("unix:///a",), private_projects=True, environment="staging")
+    daemon = Daemon(tmp_path, lambda: None, lambda: options)
+
+    daemon._greeted(Greeting(TrackerSettings(("unix:///b",), "h1", listen="127.0.0.1:1", overlay_public=True)))
+
+    assert daemon.settings == TrackerSettings(("unix:///a",), "h1", private_projects=True, environment="staging")
+    [problem] = daemon.conditions()
+    assert "containers.environment" in problem.what
+
+
+async def test_process_restarts_once_the_file_agrees_with_the_daemon_again(tmp_path):
+    files = [Containers(environment="test"), Containers(environment="test"), Containers()]
+    restarts = []
+    daemon = Daemon(tmp_path, lambda: restarts.append(len(files)), lambda: files.pop(0))
+
+    for _ in range(3):
+        daemon._greeted(Greeting(TrackerSettings((), "h1")))
+
+    assert restarts == [0]
+
+
+def test_every_option_but_the_name_and_the_address_of_the_host_is_privileged():
+    assert set(Containers.__struct_fields__) - set(PRIVILEGED) == {"host", "host_address"}
 
 
 async def test_background_task_exception_terminates_agent(tmp_path: Path) -> None:

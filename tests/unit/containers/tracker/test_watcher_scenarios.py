@@ -16,6 +16,7 @@ from discovery.containers.model.desired import Options
 from discovery.containers.model.host_names import HostNames
 from discovery.containers.model.releases import Release
 from discovery.containers.model.selection import Sources
+from discovery.containers.network.model import engine_place
 from discovery.containers.network.process.engines import LocalEngine
 from discovery.containers.tracker import exits, inventory, watcher
 from discovery.containers.tracker.engine import EngineUnavailable, Event, Summary
@@ -679,7 +680,7 @@ def full(monkeypatch, request):
     host = Host(monkeypatch, follows_all=True)
     host.is_local = False
     host.engine.networks["shop"] = EngineNetwork("bridge", subnets=("172.18.0.0/16",))
-    monkeypatch.setattr("discovery.containers.network.process.engines._is_foreign", lambda *_: False)
+    monkeypatch.setattr(engine_place, "judge", lambda *_, **__: engine_place.LOCAL)
     host.board = NameBoard(getattr(request, "param", HostNames()), lambda names: None)
     host.resolvers = ResolverWatcher(host.inventory, host.tasks, ["10.0.0.2:53"], "")
     host.local = LocalEngine(host.watcher, lambda: None)
