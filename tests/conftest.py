@@ -53,6 +53,8 @@ hypothesis.settings.register_profile(
 hypothesis.settings.load_profile("mutation" if MUTATING else "project")
 
 os.environ["DISCOVERY_PROFILE"] = ""  # no test may use the machine's client profile
+# Nor the configuration and the data of its daemon. A `discovery serve` without options keeps to its current directory.
+os.environ["STATE_DIRECTORY"] = "discovery-data"
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

@@ -130,6 +130,11 @@ def inherited_addresses(env: Mapping[str, str] = os.environ) -> dict[str, list[s
     return msgspec.json.decode(env.get(ADDRESSES_VARIABLE, "{}"), type=dict[str, list[str]])
 
 
+def is_under_way(env: Mapping[str, str] = os.environ) -> bool:
+    """Return whether a running daemon has started this command line again, for its check or to replace itself."""
+    return PREFLIGHT_VARIABLE in env or HANDOVER_VARIABLE in env
+
+
 def is_preflight(env: Mapping[str, str] = os.environ) -> bool:
     """Return whether this process is a preflight check.
 

@@ -79,7 +79,7 @@ def test_systemd_runs_a_node_and_an_edge_as_the_service_user(tmp_path: Path) -> 
     discovery += ("LD_LIBRARY_PATH=/opt/python/lib", "/opt/discovery/bin/discovery")  # type: ignore[assignment]
     with running_systemd(tmp_path, {}) as systemd:
         systemd.run("sh", "-ec", "userdel discovery; rm -r /etc/discovery /etc/systemd/system/discovery.service")
-        init = (*discovery, "init", "--address", "127.0.0.1", "--systemd")
+        init = (*discovery, "init", "--address", "127.0.0.1")
         assert all(line.endswith(" --systemd") for line in join_commands(systemd.run(*init)))
         eventually(lambda: systemd.show("ActiveState") == "active", what="an active unit")
         pid = systemd.show("MainPID")
@@ -90,14 +90,16 @@ def test_systemd_runs_a_node_and_an_edge_as_the_service_user(tmp_path: Path) -> 
         assert "healthy" in systemd.run(*discovery, "status")
         eventually(lambda: "https://127.0.0.1:8500" in systemd.run("cat", "/etc/discovery/managed/ca.cluster.json"))
         assert "CERTIFICATE" in systemd.run("setpriv", "--reuid=65534", "cat", "/etc/discovery/ca.pem")
-        systemd.run(*init)
-        assert "systemctl stop discovery" in systemd.run(*init[:-1])
+        systemd.run(*init, "--systemd")
+        assert "systemctl stop discovery" in systemd.run(*init)
         assert systemd.show("MainPID") == pid
 
         # Replace the unit by an edge's, and let it follow a detached node.
         systemd.run("systemctl", "stop", "discovery")
         with pytest.raises(OSError, match="belongs to another user"):
-            systemd.run(*init[:-1])
+            systemd.run(*init, "--no-systemd")
+        with pytest.raises(OSError, match="belongs to the user discovery; run `systemctl start discovery`"):
+            systemd.run(*discovery, "serve")
         other = ("--address", "127.0.0.2", "--id", "other", "--config-dir", "/opt/c", "--data-dir", "/opt/d")
         edge = join_commands(systemd.run(*discovery, "init", *other))[1].split()[1:]
         directories = ("--config-dir", "/etc/an edge", "--data-dir", "/var/lib/100% edge")

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import msgspec
 
-from discovery.base.config import spelling, validation
+from discovery.base.config import default_files, spelling, validation
 from discovery.base.config.schema import BY_KEY, OPTIONS, SECTIONS, Config, Option, RawConfig, config_error
 from discovery.base.credentials import client_tls
 from discovery.base.errors import ConfigError
@@ -24,7 +24,6 @@ from discovery.base.system import cpus, own_address, user_files
 
 __all__ = ["BY_KEY", "OPTIONS", "Config", "Option", "load"]
 
-CONFIG_VARIABLE: Final = "DISCOVERY_CONFIG"
 _OTHER_VARIABLES: Final = (
     "CONFIG", "TOKEN", "TOKEN_FILE", "PROFILE", "SERVER", "NAMESPACE", "CA_FILE", "CERT_FILE", "KEY_FILE", "ENGINE",
     "CONTAINERS_DIR", "SERVICE", "JWT_FILE",
@@ -61,8 +60,14 @@ def load(file: Path | None, env: Mapping[str, str], flags: Mapping[str, Any]) ->
 def load_with_warnings(file: Path | None, env: Mapping[str, str], flags: Mapping[str, Any]) -> tuple[Config, list[str]]:
     """Like :func:`load`, but also return the warnings about input that is ignored or may be a mistake."""
     config, raw = load_with_errors(file, env, flags)
+    raise_errors(raw)
+    return config, raw.warnings
+
+
+def raise_errors(raw: RawConfig) -> None:
+    """Raise the first error that :func:`load_with_errors` has collected, if there is one."""
     if not raw.errors:
-        return config, raw.warnings
+        return
     first, *others = raw.errors
     if others:
         raise ConfigError(f"{first.detail} (and {len(others)} more: see discovery check-config)", first.errors)
@@ -76,10 +81,8 @@ def load_with_errors(file: Path | None, env: Mapping[str, str], flags: Mapping[s
         The effective configuration, and a :class:`RawConfig` with the source of each value and the errors.
     """
     raw = RawConfig()
-    # systemd separates several state directories with colons.
-    raw.values["data_dir"] = env.get("STATE_DIRECTORY", "").split(":")[0] or "discovery-data"
-    if file is None and (named := env.get(CONFIG_VARIABLE, "").strip()):
-        file = Path(named)
+    raw.values["data_dir"] = default_files.data_dir(env)
+    file = default_files.named_config(file, env)
     if file is not None:
         with raw.collecting_errors():
             _put_file(raw, file)
@@ -94,6 +97,19 @@ def load_with_errors(file: Path | None, env: Mapping[str, str], flags: Mapping[s
     raw.values.setdefault("dns.workers", _default_workers(raw))
     validation.put_edge_defaults(raw, env)
     return validation.validate(_convert(raw), raw), raw
+
+
+def load_for_daemon(file: Path | None, env: Mapping[str, str], flags: Mapping[str, Any]) -> tuple[Config, RawConfig]:
+    """Like :func:`load_with_errors`, but a default data directory that is in doubt is an error too.
+
+    Args:
+        file: the result of :func:`default_files.config_file`.
+    """
+    config, raw = load_with_errors(file, env, flags)
+    if "data_dir" not in raw.origins and not raw.errors:
+        with raw.collecting_errors():
+            default_files.check_data_dir(file, env)
+    return config, raw
 
 
 def _default_workers(raw: RawConfig) -> int:

@@ -109,7 +109,8 @@ class Option(msgspec.Struct, frozen=True):
 OPTIONS: Final[tuple[Option, ...]] = (
     Option("id", "text", NODE, "ID", "Unique node id, a DNS label. Required with --peer",
            default_note="n1 for a node, for an edge its previous id or the host name"),
-    Option("data_dir", "text", NODE, "DIR", "Data directory", default_note="$STATE_DIRECTORY or ./discovery-data"),
+    Option("data_dir", "text", NODE, "DIR", "Data directory",
+           default_note="$STATE_DIRECTORY; else /var/lib/discovery for root and ~/.local/state/discovery for others"),
     Option("zone", "text", NODE, "ZONE", "DNS zone to serve. Must be the same on all nodes"),
     Option("datacenter", "text", NODE, "NAME",
            "Datacenter name in the Consul API and the Consul zone. Must be the same on all nodes and edges"),
@@ -434,7 +435,7 @@ class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """
 
     id: str = "n1"
-    data_dir: str = "discovery-data"
+    data_dir: str = "discovery-data"  # the loader has the default for each user
     zone: str = "cluster.local"
     peers: dict[str, str] = {}
     restore: str = ""

@@ -11,7 +11,7 @@ from typing import Final
 
 import click
 
-from discovery.base.config.loader import load
+from discovery.base.config import default_files, loader
 from discovery.base.errors import ConfigError, CorruptData, DiskFull, RegistryError
 from discovery.cli.common import confirmation, options, output
 from discovery.cli.common.command import Command
@@ -46,9 +46,7 @@ If the cluster is not from `discovery init`, start each other node on an empty d
 
 @click.command(cls=Command, epilog=EPILOG)
 @click.option("--config", type=click.Path(path_type=Path), metavar="FILE", help="TOML configuration file of the node")
-@click.option(
-    "--data-dir", metavar="DIR", help="Data directory of the node  [default: $STATE_DIRECTORY or ./discovery-data]"
-)
+@click.option("--data-dir", metavar="DIR", help="Data directory of the node  [default: that of `discovery serve`]")
 @click.option(
     "--copy-to",
     type=click.Path(path_type=Path),
@@ -72,7 +70,7 @@ def recover(
     if unfence and (live or dry_run):
         raise click.UsageError("--unfence cannot be combined with --live or --dry-run")
     try:
-        path = Path(load(config, os.environ, {}).data_dir if data_dir is None else data_dir).absolute()
+        path = Path(_default_data_dir(config) if data_dir is None else data_dir).absolute()
         if live:
             _recover_live(path, _copy_path(path, copy_to), dry_run, yes)
             return
@@ -96,6 +94,12 @@ def recover(
     except (DiskFull, OSError) as error:
         output.fail(f"recovery failed: {error.__cause__ or error}. No data was lost; fix the cause and run it again")
     click.echo(f"{survivor.identity.node} is now a cluster of one.\nStart it with its usual options. Then {NEXT_STEPS}")
+
+
+def _default_data_dir(config: Path | None) -> str:
+    loaded, raw = loader.load_for_daemon(default_files.config_file(config, os.environ), os.environ, {})
+    loader.raise_errors(raw)
+    return loaded.data_dir
 
 
 def _recover_live(path: Path, copy: Path, dry_run: bool, yes: bool) -> None:

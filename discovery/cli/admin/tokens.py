@@ -26,10 +26,11 @@ from discovery.cli.admin import helm_command
 from discovery.cli.common import decoding, options, output, targets
 from discovery.cli.common.command import Command, Group, as_usage_error, is_given
 from discovery.cli.setup import join_tokens
-from discovery.cli.setup.layout import Layout, default_layout, rewrite
+from discovery.cli.setup.layout import Layout, rewrite
 from discovery.client import http, profile
 from discovery.client.http import API, Client, Response
 from discovery.security import identity
+lazy from discovery.base.config import default_files, loader
 lazy from discovery.cli.setup import commands  # it is slow to load
 lazy from discovery.supervisor import upgrade_status
 
@@ -37,7 +38,6 @@ PATH: Final = http.API + "tokens"
 FILE: Final = "operator-token"
 NAME_CHARS_MAX: Final = 63
 _SHOWN_FIELDS: Final = ("token", "name", "allow", "expires")  # of a new token, whether created or rotated
-_DEFAULT_DATA_DIRS: Final = ("discovery-data", "/var/lib/discovery")
 NOT_APPLIED: Final = frozenset({HTTPStatus.SERVICE_UNAVAILABLE})  # the write had no effect
 NO_TOKEN_FILE_HINT: Final = (
     "run this on a node's host and pass its --data-dir. A node writes the file only if it requires tokens "  # noqa: S105
@@ -83,11 +83,7 @@ def tokens() -> None:
 
 @tokens.command()
 @click.option("--name", default="operator", show_default=True, help="Name of the new token")
-@options.directory(
-    "--data-dir",
-    help="Data directory of the node  [default: $STATE_DIRECTORY, ./discovery-data, ~/.local/state/discovery or "
-    "/var/lib/discovery]",
-)
+@options.directory("--data-dir", help="Data directory of the node  [default: that of `discovery serve`]")
 @options.client
 def bootstrap(name: str, data_dir: Path | None, as_json: bool, client: Client) -> None:
     """Create an admin token on a node's host.
@@ -117,10 +113,7 @@ def bootstrap(name: str, data_dir: Path | None, as_json: bool, client: Client) -
 
 def _read_local_token(data_dir: Path | None) -> tuple[Path, str]:
     """Return the data directory of the node on this host, and the local token in it."""
-    defaults = [Path(path) for path in (os.environ.get("STATE_DIRECTORY"), *_DEFAULT_DATA_DIRS) if path]
-    if (own := default_layout(os.geteuid() == 0, os.environ).data_dir) not in defaults and own.exists():
-        defaults.insert(-1, own)
-    directories = [data_dir] if data_dir else defaults
+    directories = [data_dir] if data_dir else _default_data_dirs()
     for directory in directories:
         try:
             return directory, (directory / FILE).read_text("ascii").strip()
@@ -129,6 +122,13 @@ def _read_local_token(data_dir: Path | None) -> tuple[Path, str]:
         except OSError as error:
             output.fail(f"cannot read {directory / FILE}: {error.strerror}; run this as the node's user or as root")
     output.fail(f"no {FILE} file in {' or '.join(map(str, directories))}", hint=NO_TOKEN_FILE_HINT)
+
+
+def _default_data_dirs() -> list[Path]:
+    """Return this user's data directory, and then root's, so that a user who has forgotten ``sudo`` learns of it."""
+    # An error elsewhere in the file must not keep an operator from a token.
+    config, _ = loader.load_with_errors(default_files.config_file(None, os.environ), os.environ, {})
+    return list(dict.fromkeys((Path(config.data_dir), default_files.SYSTEM.data_dir)))
 
 
 def _local_urls(data_dir: Path) -> list[str]:

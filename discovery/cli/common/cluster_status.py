@@ -2,6 +2,7 @@
 
 import functools
 import itertools
+import os
 import re
 from collections.abc import Iterator
 from http import HTTPStatus
@@ -10,6 +11,7 @@ from discovery.base.system import threads
 from discovery.cli.common import decoding, output
 from discovery.client.http import API, Client, Response, Unreachable
 lazy from discovery.api.schema.responses.cluster import Cluster
+lazy from discovery.base.config import default_files
 
 
 def get_cluster(client: Client) -> Response:
@@ -52,8 +54,16 @@ def cluster_views(client: Client) -> Iterator[Response]:
     if refusal is not None:
         output.require_success(refusal)
     is_stopped = re.search(r"//(127\.0\.0\.1|localhost):\d+: Connection refused", reasons[0])
-    hint = "if this host has a node or an edge, start it: `systemctl start discovery`" if is_stopped else ""
+    hint = _how_to_start() if is_stopped else ""
     output.fail("\n".join(["no server answered", *reasons]), hint=hint)
+
+
+def _how_to_start() -> str:
+    if default_files.has_unit():
+        return "start this host's daemon: `systemctl start discovery`"
+    if os.path.exists(default_files.own(os.environ).config):
+        return "start this host's daemon: repeat its `discovery init` or `discovery join` command"
+    return "if this host has a node or an edge, start it. To create a cluster, run `discovery init`"
 
 
 def _ask_for_cluster(client: Client, server: str) -> Response | Unreachable:

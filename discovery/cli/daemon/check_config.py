@@ -2,7 +2,6 @@
 
 import contextlib
 import os
-import shlex
 import sys
 import time
 from collections.abc import Iterator
@@ -12,6 +11,7 @@ from typing import Any, Final
 import click
 import msgspec
 
+from discovery.base.config import default_files
 from discovery.base.config.addresses import advertised_host
 from discovery.base.config.loader import load_with_errors
 from discovery.base.config.schema import OPTIONS, Config, RawConfig, value_of
@@ -19,7 +19,6 @@ from discovery.base.errors import ConfigError
 from discovery.base.system import journal
 from discovery.cli.common import output
 from discovery.cli.common.command import Command
-from discovery.cli.daemon.health_target import installed_config
 from discovery.cli.daemon.serve import OPTION_SECTIONS, serve
 lazy from discovery.base.credentials import server_tls
 lazy from discovery.daemon.node.bootstrap import verify  # slow to import
@@ -31,7 +30,7 @@ Check the configuration before a restart:
 
 Takes the same options and environment variables as `discovery serve` and applies the same checks, including those of
 secret, certificate and service files. It opens no ports, so it can run next to a running node. Without
---config, it also reports the errors of the file that `discovery init` or `discovery join` wrote.
+--config and --data-dir, it checks the file that `discovery init` or `discovery join` wrote.
 
 Exit codes: 0 the configuration is valid; 2 it has errors, each listed with its source, key and rule."""
 
@@ -49,13 +48,14 @@ Exit codes: 0 the configuration is valid; 2 it has errors, each listed with its 
 )
 def check_config(as_json: bool, quiet: bool, config: Path | None, **flags: Any) -> None:
     """Validate the configuration and show where each value is set."""
-    effective, raw = load_with_errors(config, os.environ, flags)
+    file = default_files.config_file(config, os.environ, flags["data_dir"])
+    effective, raw = load_with_errors(file, os.environ, flags)
     errors, notes = _check(effective, raw)
-    if not (config or os.environ.get("DISCOVERY_CONFIG", "").strip()) and (installed := installed_config()):
-        # `serve` would not read this file, but the host's service does.
-        installed_errors, _ = _check(*load_with_errors(installed, os.environ, flags))
-        errors += [error for error in installed_errors if error not in errors]
-        notes.append(f"{installed} was checked too; to see its values, add --config {shlex.quote(str(installed))}")
+    if "data_dir" not in raw.origins:
+        try:
+            default_files.check_data_dir(file, os.environ)
+        except ConfigError as error:  # only a note, because the file may be for a unit or for another host
+            notes.append(f"`discovery serve` would stop here: {error.detail}")
     if as_json:
         values = {key: {"value": value, "from": origin} for key, value, origin in _values(effective, raw)}
         output.print_json({"values": values, "faults": errors, "notes": notes})

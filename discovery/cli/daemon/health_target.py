@@ -8,28 +8,19 @@ from typing import Final
 
 import msgspec
 
+from discovery.base.config import default_files
 from discovery.base.config.loader import load
 from discovery.base.errors import NotFound
-from discovery.cli.setup.layout import default_layout
 
 PROC: Final = Path("/proc")
-DATA_DIR_HELP: Final = "Data directory  [default: $STATE_DIRECTORY, ./discovery-data, or that of init or join]"
+DATA_DIR_HELP: Final = "Data directory  [default: that of `discovery serve`]"
 _START_TIME_INDEX: Final = 19  # field 22 of proc(5), counted from the field after the process name
 
 
-def installed_config() -> Path | None:
-    """Return the configuration file that ``init`` or ``join`` wrote for this user, if there is one."""
-    file = default_layout(os.geteuid() == 0, os.environ).config
-    return file if os.path.exists(file) else None
-
-
 def data_directory(config: Path | None, data_dir: str | None) -> Path:
-    """Return the daemon's data directory. If none is configured or here, use that of ``init`` or ``join``."""
+    """Return the data directory that ``discovery serve`` would use with these options."""
     if not data_dir:
-        data_dir = load(config, os.environ, {}).data_dir
-        default = Path("discovery-data").absolute()
-        if not config and Path(data_dir) == default and not default.exists() and (installed := installed_config()):
-            data_dir = load(installed, os.environ, {}).data_dir
+        data_dir = load(default_files.config_file(config, os.environ), os.environ, {}).data_dir
     return Path(os.path.expanduser(data_dir))
 
 

@@ -3,6 +3,7 @@
 import logging
 import os
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
@@ -12,15 +13,17 @@ from discovery.base.config.schema import GROUPS, OPTIONS, Config, Option
 from discovery.base.errors import ConfigError
 from discovery.base.system import journal, log
 from discovery.cli.common.command import Command, Sections
-lazy from discovery.base.config.loader import load_with_warnings
+lazy from discovery.base.config import default_files, loader
+lazy from discovery.base.credentials import client_tls
 lazy from discovery.base.system import standby
-lazy from discovery.supervisor import parked, start
+lazy from discovery.supervisor import parked, start, upgrade
 lazy from discovery.supervisor.config_reader import Sources
 
 logger = logging.getLogger(__name__)
 
 EPILOG: Final = """\b
-A single node on loopback (HTTP 8500, DNS 8600, Raft 8300):
+The node that `discovery init` or `discovery join` has set up, or else a single
+node on loopback (HTTP 8500, DNS 8600, Raft 8300):
   discovery serve
 
 \b
@@ -34,6 +37,9 @@ The first of three nodes. Start the other two with the same list of peers:
 A new cluster from a backup:
   discovery serve --restore last.snapshot
 
+With --data-dir, the file of `init` or `join` is not read. A directory ./discovery-data, where earlier releases kept
+their data, takes the place of the default one.
+
 Every option can also be set in the configuration file or the environment: --dns-workers is the key dns.workers and the
 variable DISCOVERY_DNS_WORKERS. Separate list items in a variable with commas. A flag overrides a variable, and a
 variable overrides the file. `discovery manual --configuration` prints the full reference.
@@ -45,7 +51,7 @@ CONFIG_OPTION: Final = click.Option(
     ["--config"],
     type=click.Path(path_type=Path),
     metavar="FILE",
-    help="TOML configuration file  [default: $DISCOVERY_CONFIG]",
+    help="TOML configuration file  [default: $DISCOVERY_CONFIG, or that of init or join]",
 )
 OPTION_SECTIONS: Final[Sections] = {
     group: [option.flag for option in OPTIONS if option.group == group] for group in GROUPS
@@ -62,27 +68,74 @@ def to_click_option(option: Option) -> click.Option:
     return click.Option([*option.flags, option.name], multiple=multiple, metavar=option.metavar, help=text)
 
 
-def load_at_start(file: Path | None, flags: dict[str, Any]) -> Config:
-    """Load the configuration of a node or an edge, and log its warnings in its log format. Raises ConfigError."""
-    config, warnings = load_with_warnings(file, os.environ, flags)
+def load_at_start(command: str, file: Path | None, flags: dict[str, Any]) -> tuple[Config, Path | None]:
+    """Return the configuration of ``serve`` or ``edge`` and its file, and log the warnings. Raises ConfigError."""
+    named = default_files.named_config(file, os.environ)
+    if upgrade.is_under_way():  # the daemon stays with its files, whatever has appeared since its start
+        config, warnings = loader.load_with_warnings(named, os.environ, flags)
+        _check_role(command, config, installed=None)
+        _log_warnings(config, warnings)
+        return config, named
+
+    file = default_files.config_file(named, os.environ, flags.get("data_dir"))
+    installed = None if named else file
+    if installed:  # before the flags, because --follow would make an edge of a node's file
+        as_written, raw = loader.load_with_errors(installed, {}, {})
+        if not raw.errors:
+            _check_role(command, as_written, installed)
+    config, raw = loader.load_for_daemon(file, os.environ, flags)
+    loader.raise_errors(raw)
+    _check_role(command, config, installed=None)
+
+    has_default_dir = "data_dir" not in raw.origins and not default_files.state_directory(os.environ)
+    is_former = has_default_dir and os.path.lexists(default_files.FORMER_DATA_DIR)
+    if installed or (has_default_dir and not is_former):
+        default_files.check_owner(Path(config.data_dir))
+    if is_former:
+        raw.warnings.append(f"{config.data_dir} is found only from its parent directory; name it with --data-dir")
+
+    # A reload and an upgrade read the configuration again, and must come to the same files.
+    if has_default_dir:
+        os.environ[default_files.DATA_DIR_VARIABLE] = config.data_dir
+    if installed:
+        _adopt(installed, config)
+    _log_warnings(config, raw.warnings)
+    return config, file
+
+
+def _check_role(command: str, config: Config, installed: Path | None) -> None:
+    """Raise ConfigError if a configuration is for the other command. ``installed`` is its file, unless it was named."""
+    if (command == "edge") == bool(config.edge.follow):
+        return
+    if installed:
+        role, other = ("a node", "serve") if command == "edge" else ("an edge", "edge")
+        remedy = f"run `discovery {other}`, or pass --data-dir for a separate daemon"
+        raise ConfigError(f"{installed} sets this host up as {role}; {remedy}")
+    if command == "serve":
+        raise ConfigError("edge.follow: is for `discovery edge` only; remove it to run a node")
+    raise ConfigError("--follow (key edge.follow): is required; set it to a node's URL, such as http://10.0.0.1:8500")
+
+
+def _adopt(installed: Path, config: Config) -> None:
+    """Set the variables for the options with which ``init`` or ``join`` starts the daemon."""
+    os.environ[default_files.CONFIG_VARIABLE] = str(installed)
+    ca_file = installed.with_name("ca.pem")
+    if config.edge.follow and ca_file.exists() and not os.environ.get(client_tls.CA_VARIABLE):
+        os.environ[client_tls.CA_VARIABLE] = str(ca_file)
+
+
+def _log_warnings(config: Config, warnings: Sequence[str]) -> None:
     if warnings:
         log.setup(config.log.format, config.log.level, process="supervisor")
     for warning in warnings:
         logger.warning("check the configuration", extra={"reason": warning})
-    return config
 
 
 def run_daemon(command: str, file: Path | None, flags: dict[str, Any]) -> NoReturn:
     """Run ``serve`` or ``edge`` until it stops. Exit with 2 if the configuration is invalid, or is for the other."""
     parked.empty_store()
     try:
-        config = load_at_start(file, flags)
-        if command == "serve" and config.edge.follow:
-            raise ConfigError("edge.follow: is for `discovery edge` only; remove it to run a node")
-        if command == "edge" and not config.edge.follow:
-            raise ConfigError(
-                "--follow (key edge.follow): is required; set it to a node's URL, such as http://10.0.0.1:8500"
-            )
+        config, file = load_at_start(command, file, flags)
     except ConfigError as error:
         standby.report_failure(error.detail)
         log.flush()  # the error comes last

@@ -53,7 +53,8 @@ _IN_VERDICT: Final = (
     *(f"suspect_{mark}" for mark in suspects.REASONS),
 )
 _REGISTERING: Final = frozenset({"engine", "tracker", "registration", "container_labels", "service_files"})
-_LOG: Final = "journalctl -u 'discovery*'"  # the container process may have a unit of its own
+# The container process may have a unit of its own.
+_LOG: Final = "journalctl -u 'discovery*' or, without systemd, discovery.log"
 _ANSWERS: Final = {True: "yes", False: "no", None: "unknown"}
 _CAUSES: Final = {
     "inactive": ("inactive, because their service has another active host", ""),
@@ -473,7 +474,7 @@ def _no_instances(facts: Facts, guess: str) -> Finding:
         if is_in_project:
             remedy = guess + start
         elif any(each.name == "container_labels" for raised in facts.conditions.values() for each in raised):
-            remedy = f"{guess}If it is a container, run {_LOG} on its host. Otherwise, run: {register}"
+            remedy = f"{guess}If it is a container, read the log on its host ({_LOG}). Otherwise, run: {register}"
         return Finding("error", "no_service", f"The service {target.path} {state}.", remedy)
     event = removals[0]
     deregistration = ("was deregistered", f"Register it again: {register}")
@@ -606,7 +607,7 @@ def _about_instances(facts: Facts, reports: list[InstanceReport], resolves: bool
             remedy = f"No command ends this, because {holds.SET_BY_CLIENT}."
         elif cause == "not_ready" and instances.is_tracked(instance):
             remedy = "On a container's host, docker inspect or podman inspect shows why its HEALTHCHECK fails, and "
-            remedy += f"{_LOG} why a check label does."
+            remedy += f"the log ({_LOG}) why a check label does."
             if has_none_in_dns and PROJECT not in instance.meta:
                 remedy += (
                     " A check that calls its own service's name cannot pass, because DNS has only ready instances. "

@@ -56,7 +56,7 @@ def _check_host(daemon: LocalDaemon, target: Service, host: str) -> None:
         hint = "bring the cluster back, or call the instance at its address"
         raise SetupError(f"--local needs the container network, which {own} does not have", hint)
     if not (runners.running_pid(daemon.layout) and lock.holder(overlay_runner.directory_of(daemon.layout))):
-        hint = "run `systemctl start discovery discovery-overlay`, and then this command again"
+        hint = f"run {overlay_runner.how_to_start(daemon.layout, daemon.runner)}, and then this command again"
         raise SetupError(f"the daemon or the container process of {own} is not running", hint)
     if daemon.read("settings?consistency=strong", SettingsView) is not None:
         hint = f"run `discovery service promote {_name(target)} --host {own}`"

@@ -1,7 +1,6 @@
 """The files of a host that ``discovery init`` or ``discovery join`` set up, and how they are written."""
 
 import contextlib
-import os
 import shlex
 import shutil
 from collections.abc import Mapping
@@ -9,11 +8,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from discovery.base.config import default_files
 from discovery.base.system import atomic_file
 from discovery.cli.common import output
 from discovery.client import profile
 
-SYSTEM_DATA_DIR: Final = Path("/var/lib/discovery")
+SYSTEM_DATA_DIR: Final = default_files.SYSTEM.data_dir
 PUBLIC: Final = atomic_file.PUBLIC
 PRIVATE: Final = atomic_file.PRIVATE
 
@@ -57,10 +57,7 @@ class Layout:
 
 def default_layout(is_root: bool, environ: Mapping[str, str]) -> Layout:
     """Return the system's directories for root, and the XDG directories for any other user."""
-    if is_root:
-        return Layout(profile.SYSTEM_PATH.parent, SYSTEM_DATA_DIR)
-    state = environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
-    return Layout(profile.user_path(environ).parent.absolute(), Path(state, "discovery").absolute())
+    return Layout(*(default_files.SYSTEM if is_root else default_files.of_user(environ)))
 
 
 def rewrite(path: Path, text: str) -> None:

@@ -1,6 +1,7 @@
 """Start and stop the container process, in the same way as the daemon: as a systemd unit, or detached."""
 
 import os
+import shlex
 import signal
 from pathlib import Path
 from typing import Final
@@ -25,6 +26,14 @@ def directory_of(layout: Layout) -> Path:
 def command(config: Path) -> list[str]:
     """Return the command line of the container process."""
     return [*runners.program(), "overlay", "run", "--config", str(config)]
+
+
+def how_to_start(layout: Layout, runner: runners.Runner) -> str:
+    """Return the commands that start the daemon and the container process. They need no leader."""
+    if isinstance(runner, runners.Systemd):
+        return "`systemctl start discovery discovery-overlay`"
+    process = f"setsid {shlex.join(command(layout.config))} </dev/null >>{shlex.quote(str(layout.log))} 2>&1 &"
+    return f"`{dict(runner.instructions())['start']}` and `{process}`"
 
 
 def restart(layout: Layout, runner: runners.Runner) -> None:

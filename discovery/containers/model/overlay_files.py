@@ -27,7 +27,7 @@ CONFIRMED_S_MAX: Final = limits.OVERLAY_QUARANTINE_S - 60
 UNCONFIRMED_S_MAX: Final = CONFIRMED_S_MAX - 15
 """When such an address is dropped. The kernel refuses all service addresses if that has not happened in time."""
 BLOCK_REFUSED: Final = "overlay_block"  # the name of a condition
-LOG_HINT: Final = "`journalctl -u discovery-overlay`"
+LOG_HINT: Final = "`journalctl -u discovery-overlay` (without systemd, discovery.log)"
 
 
 class Membership(msgspec.Struct, frozen=True):

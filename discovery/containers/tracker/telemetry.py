@@ -25,7 +25,7 @@ NOTICES_PER_CONTAINER_MAX: Final = 32
 OUTAGE_S_MIN: Final = 5.0  # an election or a restart of the daemon is not a condition
 RETRY_S_MAX: Final = 20.0  # a failed request is repeated within this time, unless it is no longer needed
 _LOGGED_ERRORS_MAX: Final = 16
-_LOG: Final = "the tracker's log (`journalctl -u 'discovery*'`)"
+_LOG: Final = "the tracker's log (`journalctl -u 'discovery*'` or, without systemd, discovery.log)"
 _REJECTED_REMEDY: Final = (
     "check the container's labels, such as discovery.namespace. To let an edge use other namespaces, run `discovery "
     "tokens join --edge --containers` on a node, with --namespace for each one or without it for all, and then the "

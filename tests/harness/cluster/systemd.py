@@ -106,6 +106,7 @@ class Systemd:
     def argv(self, *argv: str) -> list[str]:
         """Return the arguments that run a command in systemd's namespaces."""
         return [
+            *("env", "-u", "STATE_DIRECTORY"),  # it has its own /etc and /var/lib, so the defaults apply
             "nsenter",
             f"--target={self.pid}",
             "--mount",

@@ -14,7 +14,8 @@ from harness.consul.server import Consul
 def environment(home: Path) -> dict[str, str]:
     """Return an environment with the test's client profile, but without the machine's Consul settings and proxies."""
     profile = os.environ.get("DISCOVERY_PROFILE", "")
-    return {"PATH": f"{PROGRAM.parent}:{os.environ['PATH']}", "HOME": str(home), "DISCOVERY_PROFILE": profile}
+    own_files = {"HOME": str(home), "DISCOVERY_PROFILE": profile, "STATE_DIRECTORY": "discovery-data"}
+    return {"PATH": f"{PROGRAM.parent}:{os.environ['PATH']}", **own_files}
 
 
 def run_sync(home: Path, *arguments: str, env: Mapping[str, str] = {}) -> subprocess.CompletedProcess[str]:

@@ -82,7 +82,6 @@ def test_defaults_are_a_single_node_on_loopback() -> None:
         "127.0.0.1:8300",
     )
     assert loaded.dns.workers >= 1
-    assert loaded.data_dir == str(Path("discovery-data").absolute())
 
 
 def test_state_directory_is_the_default_data_directory() -> None:

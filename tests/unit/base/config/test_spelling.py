@@ -98,7 +98,7 @@ def test_start_logs_near_miss_variables_only(monkeypatch: pytest.MonkeyPatch, ca
     for name in ("DNS_WORKER", "TOKEN", "SERVICE_HOST", "SERVICE_PORT", "DNS_PORT"):
         monkeypatch.setenv(f"DISCOVERY_{name}", "2")
     monkeypatch.setattr(log, "setup", lambda *args, **keywords: None)
-    serve.load_at_start(None, {})
+    serve.load_at_start("serve", None, {})
     assert [vars(record)["reason"] for record in caplog.records] == [
         "DISCOVERY_DNS_WORKER is not a known variable and is ignored (did you mean DISCOVERY_DNS_WORKERS?)"
     ]

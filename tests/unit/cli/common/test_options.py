@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner, Result
 
+from discovery.base.config import default_files
 from discovery.cli.root import group
 from discovery.client import profile
 from harness.cluster.cli import run_cli
@@ -54,9 +55,20 @@ def test_invalid_profile_is_a_usage_error_that_names_the_file(profile_file) -> N
     assert profile_file in result.stderr
 
 
-def test_status_hints_at_starting_a_local_daemon_that_refuses():
+@pytest.mark.parametrize(
+    ("file", "hint"),
+    [
+        ("discovery.service", "`systemctl start discovery`"),
+        ("discovery.toml", "repeat its `discovery init` or `discovery join` command"),
+        ("other", "To create a cluster, run `discovery init`"),
+    ],
+)
+def test_status_hints_at_starting_a_local_daemon_that_refuses(tmp_path, monkeypatch, file, hint):
+    monkeypatch.setattr(default_files, "UNITS", tmp_path)
+    monkeypatch.setattr(default_files, "own", lambda _: default_files.Directories(tmp_path, tmp_path))
+    (tmp_path / file).touch()
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
         result = run_cli("status", "--server", f"127.0.0.1:{closed.getsockname()[1]}", code=1)
 
-    assert "`systemctl start discovery`" in result.stderr
+    assert hint in result.stderr

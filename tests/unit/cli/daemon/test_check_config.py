@@ -94,24 +94,13 @@ def test_misspelled_variable_is_a_note_but_kubernetes_variables_are_not() -> Non
     ]
 
 
-def test_check_config_names_the_file_of_init_that_serve_would_not_read(tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.setattr("os.geteuid", lambda: 1000)
-    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
-    before, file = json_report(), tmp_path / "discovery/discovery.toml"
-    file.parent.mkdir()
-    file.write_text("[dns]\nttl = 3\n")
-    note = f"{file} was checked too; to see its values, add --config {file}"
-    assert json_report() == before | {"notes": [*before["notes"], note]}
-    assert note not in json_report("--config", str(file))["notes"] + json_report(DISCOVERY_CONFIG=str(file))["notes"]
-
-
 def test_check_config_fails_beside_a_broken_file_of_init(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr("os.geteuid", lambda: 1000)
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
     file = tmp_path / "discovery/discovery.toml"
     file.parent.mkdir()
     file.write_text("[dns]\ntll = 3\n")
-    result = check()
+    result = check(STATE_DIRECTORY="")
     assert result.exit_code == 2
     assert f"{file}: dns.tll: is not a known key" in result.stderr
     assert "is valid" not in result.output

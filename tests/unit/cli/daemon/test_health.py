@@ -153,7 +153,9 @@ def test_finds_the_daemon_of_init_or_join_without_options(command, tmp_path, mon
     monkeypatch.setattr(upgrade_status, "find", find)
     monkeypatch.setattr("os.geteuid", lambda: 1000)
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
-    assert f"looked in {tmp_path}/discovery-data." in CliRunner().invoke(group, [command]).output
+    monkeypatch.setenv("XDG_STATE_HOME", f"{tmp_path}/state")
+    monkeypatch.delenv("STATE_DIRECTORY")
+    assert f"looked in {tmp_path}/state/discovery." in CliRunner().invoke(group, [command]).output
     (tmp_path / "discovery").mkdir()
     (tmp_path / "discovery/discovery.toml").write_text('data_dir = "/srv/registry"')
     assert "looked in /srv/registry." in CliRunner().invoke(group, [command]).output
