@@ -173,7 +173,7 @@ def test_hosts_move_and_roll_back_without_a_gap(tmp_path: Path) -> None:
         eventually(settled, 60, "each instance once on both sides")
         before = shares(server)
         assert shares(node) == before == {"web": [(1, 80), (2, 80), (3, 80)], "api": [(5, 81)] * 3}
-        (for_sessions,) = re.findall(r"`discovery (tokens change handover .*?)`", Page(PAGE).text)
+        (for_sessions,) = re.findall(r"`discovery (tokens change handover .*?)`", PAGE)
         run_cli(*shlex.split(for_sessions))
         move, (*rollback, remove) = commands(PAGE, "Move a host"), commands(PAGE, "Roll back")
         first, second, third = hosts
