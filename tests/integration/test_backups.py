@@ -21,7 +21,7 @@ def fill(cluster: SecuredCluster, address: str, value: str) -> str:
     run_cli("register", "db", "--id", "0", "--address", address, "--ttl", "none")
     run_cli("kv", "put", "setting", value)
     assert cluster.node.request("PUT", "/v1/kv/terraform/state", value.encode()).status == 200
-    return create_token("app", "read")
+    return create_token("app", "read:key:setting")
 
 
 def create_token(name: str, rule: str) -> str:
