@@ -140,7 +140,8 @@ def test_hosts_move_and_roll_back_without_a_gap(tmp_path: Path) -> None:
     with contextlib.ExitStack() as stack:
         server = stack.enter_context(running_consul(tmp_path))
         node = stack.enter_context(secured_cluster(tmp_path)).node
-        token = node.create_token("applications", "register:default/web", "register:default/api", "read")
+        rules = "register:default/web", "register:default/api", "read", "read:key:consul/kv/*"
+        token = node.create_token("applications", *rules)
         hosts = [Host(number, tmp_path, server, token, stack) for number in (1, 2, 3)]
         for host in hosts:
             host.consul.wait_ready()
