@@ -67,8 +67,7 @@ def meaning(zone: Zone, labels: Labels, rtype: int, client: str) -> Meaning | No
             typed = typed[:1]
         elif not _is_bare(labels):
             return qualified()
-        # The engine has answered if this host's container runs. Another host's must not stand in for a stopped one.
-        if _has_container(host, caller.project, typed[-1].decode("latin-1")):
+        if _is_left_to_engine(names, host, caller.project, typed[-1]):
             return Meaning()
         return _in_project(ProjectContainers(zone, names, own, host, is_member=True), typed, caller)
 
@@ -106,7 +105,7 @@ def is_withheld(zone: Zone, name: bytes, client: str) -> bool:
         return name in names.bare and not is_from_host
     own = group.project.encode()
     services = names.by_project.get(own, {}).get(name, ())
-    if _is_apart(host, own) or _has_container(host, group.project, name.decode("latin-1")):
+    if _is_apart(host, own) or _is_left_to_engine(names, host, group.project, name):
         return False  # the engine decides, as it does without discovery
     project = ProjectContainers(zone, names, own, host, is_member=True)
     found = [project.named(service, name) for service in services if names.is_on_network_of(group, service)]
@@ -124,11 +123,17 @@ def _is_apart(host: NetworkedHost, project: bytes) -> bool:
     return any(each.is_apart and each.namespace.encode() == project for each in host.network.container_services)
 
 
-def _has_container(host: NetworkedHost, project: str, name: str) -> bool:
-    """Return whether a running or stopped container of a project has a name on a host."""
+def _is_left_to_engine(names: ContainerNames, host: NetworkedHost, project: str, name: bytes) -> bool:
+    """Return whether only a container of the caller's host can have a name. The engine has answered if that runs.
+
+    Another host's copy stands in for a stopped container, but not under a name that means that one container.
+    """
+    text = name.decode("latin-1")
     for each in host.network.container_services:
-        if each.is_in_project and each.namespace == project and (name == each.name or name in each.aliases):
-            return True
+        if each.is_in_project and each.namespace == project and (text == each.name or text in each.aliases):
+            means_one_container = text != each.name and text in each.hostnames
+            if means_one_container or not names.spans_hosts(project, each.name):
+                return True
     return False
 
 

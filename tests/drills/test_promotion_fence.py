@@ -131,7 +131,7 @@ def test_share_gives_a_standby_the_calls_only_by_name_and_after_the_fence(shop):
     wait_for(caller, "store.wiki", shop.worker)
 
     share("--active store=n1").check_returncode()
-    assert call(caller, "store") == FAILED
+    assert call(caller, "store") != "worker"
     wait_for(caller, "store.wiki", shop.n1)
 
 

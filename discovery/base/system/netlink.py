@@ -22,6 +22,7 @@ _IFA_LABEL: Final = 3
 _IFA_F_DADFAILED: Final = 0x08
 _IFA_F_TEMPORARY_OR_DEPRECATED: Final = 0x01 | 0x20  # in IPv4, the first bit marks a secondary address
 _IFLA_ADDRESS, _IFLA_IFNAME, _IFLA_MTU, _IFLA_MASTER, _IFLA_LINKINFO, _IFLA_GROUP = 1, 3, 4, 10, 18, 27  # if_link.h
+_IFLA_LINK, _IFLA_LINK_NETNSID, _IFLA_TARGET_NETNSID = 5, 37, 46
 _IFLA_INFO_KIND, _IFLA_INFO_SLAVE_KIND, _IFLA_INFO_SLAVE_DATA = 1, 4, 5
 _IFLA_BRPORT_MODE: Final = 4
 _RTMGRP_LINKS_AND_ADDRESSES: Final = 0x001 | 0x010 | 0x100
@@ -41,6 +42,7 @@ class Link(NamedTuple):
         master: the index of the bridge or bond that it is a port of, or 0.
         group: its device group.
         has_hairpin: whether it is a port of a bridge that may send a frame back through it.
+        peer: the ID of the namespace and the index of its other end, if that is in another namespace.
     """
 
     id: int
@@ -51,6 +53,7 @@ class Link(NamedTuple):
     mac: str = ""
     group: int = 0
     has_hairpin: bool = False
+    peer: tuple[int, int] | None = None
 
 
 class Address(NamedTuple):
@@ -64,6 +67,20 @@ class Address(NamedTuple):
 def links() -> list[Link]:
     """Return the interfaces in the calling thread's namespace. Raises OSError."""
     return [link for data in _dump(_RTM_GETLINK, _LINK.size) for link in parse_links(data)]
+
+
+def peer_of(link: Link) -> Link | None:
+    """Return the other end of a link, or ``None`` if that is gone or hidden. Needs ``CAP_NET_ADMIN``."""
+    if link.peer is None:
+        return None
+    namespace, index = link.peer
+    body = _LINK.pack(socket.AF_UNSPEC, 0, index, 0, 0)
+    body += attribute(_IFLA_TARGET_NETNSID, namespace.to_bytes(4, sys.byteorder))
+    try:
+        found = [each for data in _exchange(_NETLINK_ROUTE, message(_RTM_GETLINK, body)) for each in parse_links(data)]
+    except OSError:
+        return None
+    return next(iter(found), None)
 
 
 def addresses(*, lasting: bool = False) -> list[Address]:
@@ -197,6 +214,9 @@ def parse_links(data: bytes) -> Iterator[Link]:
         details = dict(attributes_of(attributes.get(_IFLA_LINKINFO, b"")))
         is_bridge_port = text(details.get(_IFLA_INFO_SLAVE_KIND, b"")) == "bridge"
         port = dict(attributes_of(details.get(_IFLA_INFO_SLAVE_DATA, b""))) if is_bridge_port else {}
+        peer = None
+        if _IFLA_LINK_NETNSID in attributes:
+            peer = number(attributes[_IFLA_LINK_NETNSID]), number(attributes.get(_IFLA_LINK, b""))
         yield Link(
             id=_LINK.unpack_from(payload)[2],
             kind=text(details.get(_IFLA_INFO_KIND, b"")),
@@ -206,6 +226,7 @@ def parse_links(data: bytes) -> Iterator[Link]:
             mac=attributes.get(_IFLA_ADDRESS, b"").hex(":"),
             group=number(attributes.get(_IFLA_GROUP, b"")),
             has_hairpin=bool(number(port.get(_IFLA_BRPORT_MODE, b""))),
+            peer=peer,
         )
 
 

@@ -1,6 +1,7 @@
 """The names of the containers in one environment, from what its hosts report. No I/O."""
 
 import re
+from collections import Counter
 from collections.abc import Iterable, Sequence, Set
 from typing import Final, NamedTuple
 
@@ -50,11 +51,12 @@ class ContainerNames:
     """
 
     def __init__(self, environment: str, services: Iterable[ContainerService]) -> None:
-        services = set(services)
+        services = list(services)
+        self._host_counts: Final = Counter((each.namespace, each.name) for each in services if each.is_in_project)
         self.by_project: Final[dict[bytes, dict[bytes, set[bytes]]]] = {}
         self._hostnames: Final[dict[tuple[bytes, bytes], set[str]]] = {}
         self.networks: Final[dict[tuple[bytes, bytes], set[str]]] = {}
-        for service in services:
+        for service in set(services):
             if service.is_in_project:
                 key = service.namespace.encode(), service.name.encode()
                 self._hostnames.setdefault(key, set()).update(service.hostnames)
@@ -67,6 +69,10 @@ class ContainerNames:
         pairs = frozenset((service.namespace.encode(), service.name.encode()) for service in services)
         self.namespaces: Final = {namespace for namespace, _ in pairs}
         self.environment: Final = Environment(environment, frozenset(self.by_project), pairs) if environment else None
+
+    def spans_hosts(self, project: str, service: str) -> bool:
+        """Return whether several hosts have a container of a service. Only those of a shared project can."""
+        return self._host_counts[project, service] > 1
 
     def services_named(self, project: bytes, name: bytes) -> Set[bytes]:
         """Return the services whose containers may have a name. IDs change too often for the hosts to report them."""

@@ -329,18 +329,21 @@ def _about_neighbor(facts: Facts, caller: _Caller) -> Finding | None:
         remedy = f"Rename the network {group.project}, whose name hides that of the project."
     start = f"On {host.name}, the engine answers that name itself"
     if not neighbors:
-        message = f"{start}, and this host's container is stopped or not registered."
+        message = f"{start} while this host's container runs, and that is stopped or not registered."
         return Finding("warning", "bare_name", message, f"If it runs, `discovery status` says why. {remedy}")
     names = brief(f"{each.meta.get('container.name', each.id)} ({each.status})" for each in neighbors)
     if any(each.inactive for each in neighbors):
         has_active = instances.has_active(facts)
+        if has_active and facts.service_address:
+            message = f"{start}, with an inactive copy, so the kernel forwards the call to the active host."
+            return Finding("note", "local_container", message, "")
         if not (has_active and all(each.priority for each in neighbors)):
             ways = copies.ways_out(target.namespace, target.service, host.name, has_active_copy=has_active)
             remedy = f"Remedy: {ways}."
         elif facts.is_bare_in_project:  # a standby is meant to stay
             remedy = f"Call {target.service}.{group.project}, which leads to the active host."
         return Finding("error", "inactive", f"{start}, with an inactive copy, which refuses the caller.", remedy)
-    message = f"{start}: the caller gets {names}, whatever its status. That server sees the caller's bridge address."
+    message = f"{start}: the caller gets {names}. That server sees the caller's bridge address."
     return Finding("note", "local_container", message, remedy)
 
 

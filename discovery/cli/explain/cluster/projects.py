@@ -55,8 +55,7 @@ def _check_service(service: ServiceHosts, failed: Collection[str], unfenced: Col
             what = f"has {kind} of {name}, which gets no calls although none runs on the active host {active_host}"
             yield Finding("problem", host, what, remedy)
         elif not copy.status:
-            what = f"has a copy of {name} that is stopped or not registered, but hides the name from its neighbors"
-            what += f". The active host is {active_host}"
+            what = f"has a copy of {name} that is stopped or not registered. The active host is {active_host}"
             yield Finding("problem", host, what, copies.unregistered_remedy(host))
         elif copy.role == "inactive" and host in unfenced:
             what = (

@@ -118,16 +118,33 @@ def remove() -> None:
     routing.delete_interface()  # first, because the rules guard it
     nftables.delete_tables()
     routing.delete_rules()
+    routing.delete_witnesses()
     routing.empty_group(links.KNOWN_PORTS_GROUP)  # hairpin mode stays: engines set it too
     _set_accept_rule("")
 
 
 def set_fence(fence: Fence) -> None:
     """Replace the fence. It does not depend on the tunnel, so :func:`remove` leaves it. Raises OSError."""
-    if fence.subnets:
-        _run("nft -f -", fence_table.transaction(fence))
-    else:
+    if not fence:
         nftables.delete_fence()
+        routing.delete_witnesses()
+        return
+    with contextlib.suppress(CommandFailed):  # a port goes away with its container
+        _batch("ip -force", fence_table.witness_commands(fence))
+    _run("nft -f -", fence_table.transaction(fence))
+
+
+def attend_fence() -> None:
+    """Keep the fence's rules for active containers in force. Raises OSError."""
+    _run("nft -f -", fence_table.attendance())
+
+
+def approve_waiting_flows(fence: Fence) -> None:
+    """Let the calls to vacant addresses pass that cannot have meant a new container. Raises OSError."""
+    if waiting := nftables.waiting_flows():
+        vacant = fence.still_vacant(observe())  # afterwards, so it has every container whose name they had resolved
+        if flows := [flow for flow in waiting if flow.called in vacant]:
+            _run("nft -f -", fence_table.approval(flows))
 
 
 def close_unguarded_tunnel() -> bool:
@@ -174,7 +191,7 @@ class Kernel:
         self.service_error = ""
         self.readings = call_counts.Readings()
         self.has_new_calls = False
-        self._counted: tuple[int | None, int | None] = None, None
+        self._counted: object = None
         # What is installed, or None if that is unknown, as after a step that has failed.
         self._plan: KernelPlan | None = None
         self._ruleset: rules.Ruleset | None = None
@@ -258,17 +275,23 @@ class Kernel:
         self._ruleset = wanted
         if installed is None or installed.frame != wanted.frame:
             self._dropped_in_table = 0
-            self._counted = None, None
-            self.readings = call_counts.Readings(self.readings.calls)
+            self._counted = None
+            self.readings = call_counts.Readings(self.readings.calls, fenced=self.readings.fenced)
 
     def read_calls(self) -> tuple[dict[Call, int], dict[Call, int]]:
         """Return the new connections and the refusals since the last time. Raises OSError."""
         self.has_new_calls = False
-        before, after = self.readings, call_counts.read()
+        before = self.readings
+        after = call_counts.read(before)
         if after.is_crowded:
             self._commit("".join(f"flush set ip {table} {name}\n" for table, name in rules.COUNTING_SETS.items()))
-        self.readings = call_counts.Readings(was_full=after.was_full) if after.is_crowded else after
-        return call_counts.increases(before.calls, after.calls), call_counts.increases(before.refusals, after.refusals)
+            self.readings = call_counts.Readings(was_full=after.was_full, fenced=after.fenced)
+        else:
+            self.readings = after
+        fenced = call_counts.increases(before.fenced, after.fenced)
+        connections = call_counts.increases(before.calls, after.calls)
+        refusals = call_counts.increases(before.refusals, after.refusals)
+        return connections | fenced, refusals | fenced
 
     def _balance(self, before: KernelPlan | None, plan: KernelPlan) -> None:
         """Install the slots. Then delete the stale flows, so that their next packets find the new slots."""
@@ -330,7 +353,7 @@ class Kernel:
     def poll(self) -> bool:
         """Read what the kernel sends no event for. Return whether the plan must be applied again. Raises OSError."""
         counters = nftables.counters()
-        counted = counters.get("called"), counters.get("refused")
+        counted = counters.get("called"), counters.get("refused"), counters.get("fenced")
         self.has_new_calls |= counted != self._counted
         self._counted = counted
         if "called" not in counters:  # another program has removed that table

@@ -1,89 +1,319 @@
-"""Write a fence as input for ``nft``. No I/O.
+"""Write a fence as input for ``nft`` and ``ip``. No I/O.
+
+The bridge table hands a frame to the host with a mark, and the inet table then refuses or forwards it.
 
 Many kernels can neither track nor reject a packet on a bridge, and Docker no longer loads ``br_netfilter``. So the port
-tells a call from a reply to the container's own call, and the bridge hands a refused packet to the host.
+tells a call from a reply to the container's own call, and the bridge table has its own list of forwarded connections.
+
+A forwarded packet gets the service address before conntrack sees it, so all rules for service addresses apply. The zone
+of its flow keeps the address that was called, which the replies need.
+
+An engine gives a stopped container's address to the next one, also while the container process is frozen. So each new
+connection needs a proof that its address has no new owner:
+
+- While the container runs, its bridge port has a route to an unused address, the *witness*. It goes with the port.
+- Otherwise the first packet is dropped, and noted in ``waiting``. The container process then looks for new bridge
+  ports, and puts the connection into ``approved`` before its caller repeats the packet.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from ipaddress import IPv4Address
 from string import Template
-from typing import Final
+from typing import Final, NamedTuple
 
 from discovery.base.traffic import reach
 from discovery.containers.network.model.fence import Fence
+from discovery.containers.network.model.forwarding import Forward
+from discovery.containers.network.model.host import RULE_PROTOCOL
 
 TABLE: Final = "discovery_fence"
 REFUSED_MARK: Final = "0x200"
+FORWARDED_MARK: Final = "0x100"
 CLIENT_PORT_MIN: Final = 32768  # the default start of net.ipv4.ip_local_port_range
+ATTENDED_S: Final = 15
+"""For how long the rules for active containers outlast the container process."""
+_WITNESSES: Final = IPv4Address("240.0.0.0")  # reserved (RFC 1112)
+_FLOW: Final = "ip saddr . ip daddr . meta l4proto . th sport . th dport"
+_FLOW_TYPE: Final = "ipv4_addr . ipv4_addr . inet_proto . inet_service . inet_service"
+_SYN: Final = "tcp flags & (syn | ack) == syn"
+_ONLY_UNTRANSLATED: Final = (
+    f"meta mark & {FORWARDED_MARK} == 0 accept",
+    "ct status dnat accept",
+    "ct original zone 0 accept",
+)
 
-_RULES: Final = Template("""
-add table bridge $table
-delete table bridge $table
-add table inet $table
-delete table inet $table
-
+# The sets keep their elements when the chains are written again.
+_TABLES: Final = Template("""
 table bridge $table {
-    set ipv4 { type ipv4_addr; flags interval; auto-merge; $ipv4 }
-    set ipv6 { type ipv6_addr; flags interval; auto-merge; $ipv6 }
-    set admitted { type ether_addr; $admitted }
-
-    # A frame for the host has another packet type, and one from the host does not pass this hook.
-    chain prerouting {
-        type filter hook prerouting priority -310
-        meta pkttype other ip daddr @ipv4 goto to_neighbor
-        meta pkttype other ip6 daddr @ipv6 goto to_neighbor
-    }
-    chain to_neighbor {
-        ether daddr @admitted accept
-        tcp flags & (syn | ack) == syn goto call
-        meta l4proto { tcp, udp, sctp } th dport < $client_port goto call
-        $exposed
-    }
-    chain call {
-        $refusals
-        drop
-    }
+    set open { type $flow_type; flags dynamic, timeout; size 262144; }
+    set closing { type $flow_type; flags dynamic, timeout; size 262144; }
+    set fragmenting { type ipv4_addr . ipv4_addr; flags dynamic, timeout; size 4096; }
+    set asked { type ipv4_addr . ipv4_addr; flags dynamic, timeout; size 4096; }
+    set attended { type ether_type; flags timeout; }
+    chain prerouting { type filter hook prerouting priority -310; }
+    chain to_neighbor {}
+    chain to_owner {}
+    chain new_connection {}
+    chain divert {}
+    chain to_host {}
+    chain call {}
+    chain find_vacant {}
 }
-
 table inet $table {
-    set ipv4 { type ipv4_addr; flags interval; auto-merge; $ipv4 }
-    set ipv6 { type ipv6_addr; flags interval; auto-merge; $ipv6 }
-
-    # Routing would first send a redirect, after which the kernel's rate limit drops the ICMP error.
-    chain prerouting {
-        type filter hook prerouting priority -310
-        meta mark & $refused != 0 ip daddr @ipv4 goto refuse
-        meta mark & $refused != 0 ip6 daddr @ipv6 goto refuse
-    }
-    chain refuse {
-        meta l4proto tcp reject with tcp reset
-        reject
-    }
+    counter fenced {}
+    set refusals { type ipv4_addr . ipv4_addr . inet_proto . inet_service; flags dynamic; size 4096; }
+    set waiting { type $flow_type; flags dynamic, timeout; size 8192; }
+    set approved { type $flow_type; flags timeout; }
+    chain prerouting { type filter hook prerouting priority -310; }
+    chain prove {}
+    chain to_service {}
+    chain refuse {}
+    chain before_overlay { type filter hook forward priority -11; }
+    chain after_overlay { type filter hook forward priority -9; }
+    chain replies { type filter hook postrouting priority 200; }
 }
 """)
 
 
+class Flow(NamedTuple):
+    """A connection to a bridge address. ``protocol`` is a number."""
+
+    source: str
+    called: str
+    protocol: int
+    source_port: int
+    port: int
+
+
 def transaction(fence: Fence) -> str:
-    """Return the input that replaces the tables. They are small, so they are always written whole."""
-    subnets = reach.parse_subnets(fence.subnets)
-    exposed = []
-    refusals = []
+    """Return the input that replaces the rules. They are few, so they are always written whole."""
+    chains = {
+        "bridge": {
+            "prerouting": _from_bridge(fence),
+            "to_neighbor": _to_neighbor(fence),
+            "to_owner": _to_owner(fence),
+            "new_connection": _new_connection(fence),
+            "divert": _divert(fence),
+            "to_host": _to_host(fence),
+            "call": _call(fence),
+            "find_vacant": _find_vacant(fence),
+        },
+        "inet": {
+            "prerouting": _at_host(fence),
+            "prove": _prove(fence),
+            "to_service": map(_to_service, fence.forwards),
+            "refuse": _refuse(),
+            "before_overlay": _before_overlay(fence),
+            "after_overlay": _after_overlay(fence),
+            "replies": _replies(fence),
+        },
+    }
+    lines = [_TABLES.substitute(table=TABLE, flow_type=_FLOW_TYPE)]
+    for family, rules_by_chain in chains.items():
+        for chain, rules in rules_by_chain.items():
+            lines.append(f"flush chain {family} {TABLE} {chain}")
+            lines += (f"add rule {family} {TABLE} {chain} {rule}" for rule in rules)
+    return "\n".join([*lines, attendance()])
+
+
+def attendance() -> str:
+    """Return the input that tells the kernel that the container process runs."""
+    elements = _set(f"{protocol} timeout {ATTENDED_S}s" for protocol in ("ip", "arp"))
+    return f"flush set bridge {TABLE} attended\nadd element bridge {TABLE} attended {elements}\n"
+
+
+def approval(flows: Iterable[Flow]) -> str:
+    """Return the input that lets waiting connections pass. TCP repeats its first packet after 1 to 4 s."""
+    elements = _set(f"{' . '.join(map(str, flow))} timeout 5s" for flow in flows)
+    return f"add element inet {TABLE} approved {elements}\n"
+
+
+def witness_commands(fence: Fence) -> Iterator[str]:
+    """Yield the ``ip`` commands that add the witnesses."""
+    for each in _with_witness(fence):
+        # `ip` takes `if7` for the link with that index. No routing rule, such as a VPN's, precedes the table `local`.
+        yield f"route replace {_witness(each)} dev if{each.bridge_port} table local protocol {RULE_PROTOCOL}"
+
+
+# The bridge
+
+
+def _from_bridge(fence: Fence) -> Iterator[str]:
+    # A frame for the host has another packet type, and one from the host does not pass this hook.
+    for match in _destinations((*fence.subnets, *fence.shared_subnets)):
+        yield f"meta pkttype other {match} goto to_neighbor"
+    if vacant := [each.address for each in fence.forwards if each.is_vacant]:
+        yield f"meta pkttype broadcast arp operation request arp daddr ip {_set(vacant)} goto find_vacant"
+
+
+def _to_neighbor(fence: Fence) -> Iterator[str]:
+    if fence.forwards:
+        yield f"ip daddr {_set(each.address for each in fence.forwards)} jump to_owner"
+    if fence.admitted:
+        yield f"ether daddr {_set(fence.admitted)} accept"
+    yield f"{_SYN} goto call"
+    yield f"meta l4proto {{ tcp, udp, sctp }} th dport < {CLIENT_PORT_MIN} goto call"
     for each in fence.refusals:
-        if ports := ", ".join(str(port) for port in each.ports if port >= CLIENT_PORT_MIN):
-            exposed.append(f"ether daddr {each.mac} meta l4proto {{ tcp, udp, sctp }} th dport {{ {ports} }} goto call")
-        to_host = f"meta pkttype set host ether daddr set {each.bridge_mac}"
-        refusals.append(f"ether daddr {each.mac} meta mark set meta mark | {REFUSED_MARK} {to_host} accept")
-    return _RULES.substitute(
-        table=TABLE,
-        refused=REFUSED_MARK,
-        client_port=CLIENT_PORT_MIN,
-        ipv4=_elements(str(subnet) for subnet in subnets if subnet.version == 4),
-        ipv6=_elements(str(subnet) for subnet in subnets if subnet.version == 6),
-        admitted=_elements(fence.admitted),
-        exposed="\n".join(exposed),
-        refusals="\n".join(refusals),
+        if ports := _like_client_ports(each.ports):
+            yield f"ether daddr {each.mac} meta l4proto {{ tcp, udp, sctp }} th dport {ports} goto call"
+
+
+def _to_owner(fence: Fence) -> Iterator[str]:
+    """Decide about a TCP connection at its first packet, and about each datagram."""
+    # The caller has used these ports again, so the earlier connection has ended.
+    yield f"{_SYN} {_FLOW} @open delete @open {{ {_FLOW} }}"
+    yield f"{_SYN} {_FLOW} @closing delete @closing {{ {_FLOW} }}"
+    yield f"{_SYN} goto new_connection"
+    yield (
+        f"tcp flags & (fin | rst) != 0 {_FLOW} @open "
+        f"delete @open {{ {_FLOW} }} update @closing {{ {_FLOW} timeout 2m }} goto to_host"
     )
+    yield f"{_FLOW} @open update @open {{ {_FLOW} timeout 5d }} goto to_host"  # as long as conntrack keeps it
+    yield f"{_FLOW} @closing update @closing {{ {_FLOW} timeout 2m }} goto to_host"
+    yield "ip frag-off & 0x1fff != 0 ip saddr . ip daddr @fragmenting goto to_host"  # it has no ports
+    yield "ip frag-off & 0x1fff != 0 return"
+    yield f"udp dport < {CLIENT_PORT_MIN} goto new_connection"
+    for each in fence.forwards:
+        if ports := _like_client_ports(each.exposed):
+            yield f"ip daddr {each.address} udp dport {ports} goto new_connection"
 
 
-def _elements(items: Iterable[str]) -> str:
+def _new_connection(fence: Fence) -> Iterator[str]:
+    for each in filter(lambda each: each.ports, fence.forwards):
+        matches = [f"ip daddr {each.address}"]
+        if each.siblings:
+            matches.append(f"ip saddr != {_set(each.siblings)}")
+        if listed := [f"{protocol} . {number}" for number, protocol in each.ports.listed]:
+            matches.append(f"meta l4proto . th dport {'!= ' if each.ports.all_but else ''}{_set(listed)}")
+        if each.needs_attendance:
+            matches.append("meta protocol @attended")
+        yield f"{' '.join(matches)} goto divert"
+
+
+def _divert(fence: Fence) -> Iterator[str]:
+    # A new caller may be a sibling, and must not get the access of the previous owner of its address.
+    yield "iifgroup 0 drop"
+    if known := [*fence.admitted, *(each.mac for each in fence.refusals)]:
+        yield f"ether saddr != {_set(known)} drop"
+    yield f"meta l4proto tcp add @open {{ {_FLOW} timeout 2m }} goto to_host"
+    yield "ip frag-off & 0x2000 != 0 update @fragmenting { ip saddr . ip daddr timeout 1s }"
+    yield "meta l4proto udp goto to_host"
+    yield "drop"  # the set is full
+
+
+def _to_host(fence: Fence) -> Iterator[str]:
+    for place in sorted({each.place for each in fence.forwards}):
+        yield f"ip daddr {place.subnet} {_hand_over(FORWARDED_MARK, place.bridge_mac)}"
+
+
+def _call(fence: Fence) -> Iterator[str]:
+    for each in fence.refusals:
+        if each.siblings:
+            yield f"ether daddr {each.mac} ip saddr {_set(each.siblings)} accept"
+        yield f"ether daddr {each.mac} {_hand_over(REFUSED_MARK, each.bridge_mac)}"
+    for match in _destinations(fence.shared_subnets):
+        yield f"{match} meta protocol != @attended accept"
+    yield "drop"
+
+
+def _find_vacant(fence: Fence) -> Iterator[str]:
+    """Answer for a stopped container if a caller has to repeat its ARP request. A new owner would have answered."""
+    pair = "arp saddr ip . arp daddr ip"
+    for each in filter(lambda each: each.is_vacant, fence.forwards):
+        to_caller = "ether daddr set ether saddr arp daddr ether set arp saddr ether arp daddr ip set arp saddr ip"
+        from_owner = f"arp saddr ether set {each.owner.mac} arp saddr ip set {each.address}"
+        is_repeated = f"arp daddr ip {each.address} meta protocol @attended {pair} @asked"
+        yield f"{is_repeated} arp operation set reply {to_caller} {from_owner} accept"
+    yield f"{pair} != @asked arp saddr ip != 0.0.0.0 add @asked {{ {pair} timeout 2s }}"
+
+
+def _hand_over(mark: str, bridge_mac: str) -> str:
+    return f"meta mark set meta mark | {mark} meta pkttype set host ether daddr set {bridge_mac} accept"
+
+
+# The host
+
+
+def _at_host(fence: Fence) -> Iterator[str]:
+    # Routing would first send a redirect, after which the kernel's rate limit drops the ICMP error.
+    for match in _destinations(fence.subnets):
+        yield f"meta mark & {REFUSED_MARK} != 0 {match} goto refuse"
+    if fence.forwards:
+        yield f"meta mark & {FORWARDED_MARK} != 0 ip daddr {_set(each.address for each in fence.forwards)} goto prove"
+
+
+def _prove(fence: Fence) -> Iterator[str]:
+    yield "tcp flags & (syn | ack) != syn goto to_service"
+    for each in _with_witness(fence):
+        # The route can be looked up only for the packet's own destination.
+        witness, restore = _witness(each), f"ip daddr set {each.address}"
+        has_witness = f"ip daddr set {witness} fib daddr oif {each.bridge_port}"
+        yield f"ip daddr {each.address} {has_witness} {restore} goto to_service"
+        yield f"ip daddr {witness} {restore}"
+    yield f"{_FLOW} @approved goto to_service"
+    yield f"add @waiting {{ {_FLOW} timeout 2s }}"
+    yield "drop"
+
+
+def _to_service(forward: Forward) -> str:
+    translation = f"ct original zone set {_zone(forward)} ip daddr set {forward.owner.service_address}"
+    return f"ip daddr {forward.address} {translation} accept"
+
+
+def _refuse() -> Iterator[str]:
+    yield f'{_SYN} counter name "fenced" add @refusals {{ ip saddr . ip daddr . meta l4proto . tcp dport counter }}'
+    yield "meta l4proto tcp reject with tcp reset"
+    yield "reject"
+
+
+def _before_overlay(fence: Fence) -> Iterator[str]:
+    """Prepare the refusal of what no instance takes. With br_netfilter, a reset bypasses the chain ``replies``."""
+    yield from _ONLY_UNTRANSLATED
+    for each in fence.forwards:
+        yield f"ct original zone {_zone(each)} ip saddr {each.place.subnet} ip daddr set {each.address}"
+
+
+def _after_overlay(fence: Fence) -> Iterator[str]:
+    """Refuse that too if the overlay has not, as after its removal."""
+    yield from _ONLY_UNTRANSLATED
+    for subnet in sorted({each.place.subnet for each in fence.forwards}):
+        yield f"ip saddr {subnet} meta l4proto tcp reject with tcp reset"
+        yield f"ip saddr {subnet} reject"
+
+
+def _replies(fence: Fence) -> Iterator[str]:
+    yield "ct original zone 0 accept"
+    yield "ct direction original accept"
+    for each in fence.forwards:
+        yield f"ct original zone {_zone(each)} ip daddr {each.place.subnet} ip saddr set {each.address} accept"
+
+
+def _zone(forward: Forward) -> int:
+    """Return a number that tells an address from the others of its subnet. The zone 0 is that of all other flows."""
+    return int(IPv4Address(forward.address)) % 0xFFFF + 1
+
+
+def _with_witness(fence: Fence) -> Iterator[Forward]:
+    return (each for each in fence.forwards if each.ports and each.bridge_port)
+
+
+def _witness(forward: Forward) -> IPv4Address:
+    return _WITNESSES + forward.bridge_port % 2**27
+
+
+# Syntax
+
+
+def _destinations(subnets: tuple[str, ...]) -> Iterator[str]:
+    """Yield a match for each of some subnets. Older kernels cannot reliably change a set of intervals."""
+    for subnet in reach.parse_subnets(subnets):
+        yield f"{'ip' if subnet.version == 4 else 'ip6'} daddr {subnet}"
+
+
+def _like_client_ports(ports: Iterable[int]) -> str:
+    return _set(str(port) for port in ports if port >= CLIENT_PORT_MIN)
+
+
+def _set(items: Iterable[str]) -> str:
     listed = ", ".join(items)
-    return f"elements = {{ {listed} }};" if listed else ""  # nft has no syntax for an empty list
+    return f"{{ {listed} }}" if listed else ""  # nft has no syntax for an empty set

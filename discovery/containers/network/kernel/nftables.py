@@ -24,11 +24,17 @@ _OBJ_NAME, _OBJ_DATA, _COUNTER_PACKETS = 2, 4, 2
 _INET, _IP, _BRIDGE, _IP6 = 1, 2, 7, 10
 _NLM_F_REQUEST: Final = 1
 _HEADER: Final = struct.Struct("!BxH")  # struct nfgenmsg: family, and subsystem or generation
+_FLOW_KEY: Final = struct.Struct("!4s4sB3xH2xH2x")  # each part of a key takes four bytes
 _BATCH: Final = _HEADER.pack(socket.AF_UNSPEC, _DELTABLE >> 8)
 _OWN_TABLE: Final = netlink.attribute(_TABLE, TABLE.encode() + b"\0")
 _CALLS_TABLE: Final = netlink.attribute(_TABLE, CALLS_TABLE.encode() + b"\0")
 _SERVICE_TABLE: Final = netlink.attribute(_TABLE, service_table.TABLE.encode() + b"\0")
 _FENCE_TABLE: Final = netlink.attribute(_TABLE, fence_table.TABLE.encode() + b"\0")
+_COUNTING_SETS: Final = {
+    TABLE: (_IP, _OWN_TABLE, COUNTING_SETS[TABLE]),
+    CALLS_TABLE: (_IP, _CALLS_TABLE, COUNTING_SETS[CALLS_TABLE]),
+    fence_table.TABLE: (_INET, _FENCE_TABLE, "refusals"),
+}
 _IPTABLES_TABLE: Final = "filter"
 _ABSENT: Final = (errno.ENOENT, errno.EOPNOTSUPP, errno.EAFNOSUPPORT, errno.EPROTONOSUPPORT)
 """The errors for a missing table, also in a kernel that cannot have it."""
@@ -44,9 +50,9 @@ def concerns(kind: int, payload: bytes) -> bool:
     if kind == _NEWGEN:  # it ends every transaction
         return False
     table = netlink.text(_attributes(payload).get(_TABLE, b""))
-    if table == service_table.TABLE:  # its elements change with every deployment
+    if table in (service_table.TABLE, fence_table.TABLE):  # their elements change all the time
         return kind in (_DELTABLE, _DELRULE)
-    return table in (TABLE, fence_table.TABLE, _IPTABLES_TABLE)
+    return table in (TABLE, _IPTABLES_TABLE)
 
 
 def count_service_rules() -> int:
@@ -76,6 +82,19 @@ def has_guard() -> bool:
 def has_fence() -> bool:
     """Return whether both tables of the fence have rules. Raises OSError."""
     return all(any(_dump(_GETRULE, family, _FENCE_TABLE)) for family in (_BRIDGE, _INET))
+
+
+def waiting_flows() -> set[fence_table.Flow]:
+    """Return the connections to vacant addresses that the fence has not let pass yet. Raises OSError."""
+    return _flows(b"waiting\0") - _flows(b"approved\0")
+
+
+def _flows(name: bytes) -> set[fence_table.Flow]:
+    keys = (_nested(element, _ELEMENT_KEY, _DATA_VALUE) for element in _elements(_INET, _FENCE_TABLE, name))
+    return {
+        fence_table.Flow(socket.inet_ntoa(source), socket.inet_ntoa(called), *numbers)
+        for source, called, *numbers in map(_FLOW_KEY.unpack, keys)
+    }
 
 
 def delete_fence() -> None:
@@ -116,10 +135,10 @@ def _elements(family: int, table: bytes, name: bytes) -> Iterator[bytes]:
 
 def element_counts(table: str) -> dict[str, int]:
     """Return the packets of each element of a table's counting set, by its key in hexadecimal. Raises OSError."""
-    selector = _CALLS_TABLE if table == CALLS_TABLE else _OWN_TABLE
+    family, selector, name = _COUNTING_SETS[table]
     counts = {}
     with contextlib.suppress(FileNotFoundError):  # the table is gone, or has no such set yet
-        for element in _elements(_IP, selector, COUNTING_SETS[table].encode() + b"\0"):
+        for element in _elements(family, selector, name.encode() + b"\0"):
             key = _nested(element, _ELEMENT_KEY, _DATA_VALUE)
             packets = _nested(element, _ELEMENT_EXPRESSION, _EXPRESSION_DATA, _COUNTER_PACKETS)
             counts[key.hex()] = int.from_bytes(packets, "big")
@@ -142,10 +161,10 @@ def _dump(kind: int, family: int, table: bytes, selection: bytes = b"") -> Itera
 
 
 def counters() -> dict[str, int]:
-    """Return the packets of each named counter of the overlay's table and of that of calls. Raises OSError."""
+    """Return the packets of each named counter in the tables that count calls. Raises OSError."""
     packets = {}
-    for table in (_OWN_TABLE, _CALLS_TABLE):
-        for counter in map(_attributes, _dump(_GETOBJ, _IP, table)):
+    for family, table, _ in _COUNTING_SETS.values():
+        for counter in map(_attributes, _dump(_GETOBJ, family, table)):
             values = dict(netlink.attributes_of(counter[_OBJ_DATA]))
             packets[netlink.text(counter[_OBJ_NAME])] = int.from_bytes(values.get(_COUNTER_PACKETS, b""), "big")
     return packets

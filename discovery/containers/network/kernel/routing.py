@@ -27,6 +27,7 @@ _RTM_F_CLONED: Final = 0x200
 _FRA_PROTOCOL: Final = 21  # linux/fib_rules.h
 _IFLA_IFNAME, _IFLA_GROUP = 3, 27  # linux/if_link.h
 _ROUTE: Final = struct.Struct("=BB5xBI")  # of struct rtmsg and fib_rule_hdr: family, prefix length, type, flags
+_ROUTE_PROTOCOL_AT: Final = 5
 _ALL_IPV4: Final = _ROUTE.pack(socket.AF_INET, 0, 0, 0)
 _LINK_BY_NAME: Final = bytes(16)  # struct ifinfomsg without an index
 
@@ -48,11 +49,18 @@ def observe() -> HostState:
             mac=link.mac,
             group=link.group,
             has_hairpin=link.has_hairpin,
+            index=link.id,
+            peer_mac=_peer_mac(link),
         )
         for link in found
     )
     routes = (_parse_route(payload, names) for payload in _dump(_RTM_GETROUTE, _RTM_NEWROUTE) if _is_route(payload))
     return HostState(tuple(links), tuple(routes), tuple(map(_destination, _own_rules())))
+
+
+def _peer_mac(link: netlink.Link) -> str:
+    peer = netlink.peer_of(link) if link.master else None
+    return "" if peer is None else peer.mac
 
 
 def subscribe() -> socket.socket:
@@ -78,6 +86,14 @@ def delete_rules() -> None:
     for payload in _own_rules():
         with contextlib.suppress(FileNotFoundError):
             netlink.change(socket.NETLINK_ROUTE, netlink.message(_RTM_DELRULE, payload))
+
+
+def delete_witnesses() -> None:
+    """Delete the routes of the fence. Raises OSError."""
+    for payload in list(_dump(_RTM_GETROUTE, _RTM_NEWROUTE)):
+        if payload[_ROUTE_PROTOCOL_AT] == RULE_PROTOCOL:
+            with contextlib.suppress(ProcessLookupError):  # it has just gone with its link
+                netlink.change(socket.NETLINK_ROUTE, netlink.message(_RTM_DELROUTE, payload))
 
 
 def empty_group(group: int) -> None:

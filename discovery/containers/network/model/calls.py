@@ -2,7 +2,7 @@
 
 import shlex
 from collections.abc import Collection, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Final, NamedTuple
 
@@ -20,6 +20,7 @@ from discovery.containers.network.model.targets import Caller, Target
 ADVICE_REFUSALS_MIN: Final = 10
 ADVICE_S: Final = 600.0
 ADVICES_MAX: Final = 3
+FENCED_S: Final = 60.0
 
 
 class Call(NamedTuple):
@@ -45,7 +46,11 @@ class _Owner(NamedTuple):
 
 @dataclass(frozen=True)
 class Situation:
-    """A host while one plan was in force. ``containers`` and ``targets`` are by the container's ID."""
+    """A host while one plan was in force. ``containers`` and ``targets`` are by the container's ID.
+
+    Args:
+        inactive: the services of the inactive copies, by bridge address. They have no instance there.
+    """
 
     plan: KernelPlan
     containers: Mapping[str, Inspected]
@@ -53,6 +58,11 @@ class Situation:
     callers: Mapping[Caller, CallerGroup | None]
     services: Mapping[str, BalancedService]
     openings: Collection[Opening]
+    inactive: Mapping[str, BalancedService] = field(default_factory=dict)
+
+    def service_at(self, address: str) -> BalancedService | None:
+        """Return the service that a call to an address means, unless that is the address of an instance."""
+        return self.services.get(address) or self.inactive.get(address)
 
     @cached_property
     def owners(self) -> dict[str, _Owner]:
@@ -74,11 +84,12 @@ class Situation:
 
     def is_to_host(self, call: Call) -> bool:
         """Return whether a call went to a host's own address in the overlay, as a probe does."""
-        return call.called.endswith(".1") and reach.block_of(call.called) not in self.plan.services.blocks
+        is_of_service = reach.block_of(call.called) in self.plan.services.blocks or call.called in self.inactive
+        return call.called.endswith(".1") and not is_of_service
 
     def reached(self, call: Call) -> str:
         """Return an address that a call was led to, or an empty string. Replicas have the same access."""
-        service = self.services.get(call.called)
+        service = self.service_at(call.called)
         if service is None:
             return call.called
         backends = service.ports.get(call.port) or service.ports.get(balancing.ANY_PORT, ())
@@ -109,7 +120,7 @@ class Counted(NamedTuple):
 
     def tally(self, callee: Callee | None) -> Tally:
         """Return the calls with names and a reason."""
-        named = self.situation.services.get(self.call.called)
+        named = self.situation.service_at(self.call.called)
         namespace, service, address = "", "", self.call.called
         if named is not None:
             namespace, service, address = named.namespace, named.name, ""
@@ -191,3 +202,27 @@ class Refusals:
             what = f"runs {who}, whose calls to the private service {target} keep being refused"
             remedy = f"if it should get in, {way_in}; `discovery calls {target}` lists the refusals"
             yield Condition("refused_calls", what, remedy, "advice")
+
+
+class FencedCalls:
+    """The inactive copies whose neighbors are refused, because their calls cannot be forwarded."""
+
+    def __init__(self) -> None:
+        self._refused_s: dict[str, float] = {}  # monotonic, by bridge address
+
+    def note(self, counted: Counted, now_s: float) -> None:
+        """Note new calls."""
+        if counted.call.called in counted.situation.inactive:
+            self._refused_s[counted.call.called] = now_s
+
+    def conditions(self, situation: Situation, now_s: float) -> Iterator[Condition]:
+        """Yield a problem for each service that has recently been refused at a copy that is still inactive."""
+        self._refused_s = {address: at_s for address, at_s in self._refused_s.items() if now_s - at_s < FENCED_S}
+        services = filter(None, map(situation.inactive.get, self._refused_s))
+        for name in sorted({f"{each.name}.{each.namespace}" for each in services})[:ADVICES_MAX]:
+            what = f"refuses the calls to its inactive copy of {name}, because it cannot forward them"
+            remedy = (
+                f"give it a service address with `discovery service set {name} --service-address`, and a network that "
+                f"is not internal; or remove the copy. `discovery calls {name}` lists the callers"
+            )
+            yield Condition("fenced_calls", what, remedy)

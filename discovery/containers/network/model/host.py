@@ -11,7 +11,7 @@ from discovery.base.traffic.hosts import OVERLAY_INTERFACE
 INTERFACE: Final = OVERLAY_INTERFACE
 MAIN_TABLE: Final = 254
 RULE_PROTOCOL: Final = 210
-"""Marks the overlay's routing rule as its own."""
+"""Marks the overlay's routing rule and the fence's routes as their own."""
 
 
 class Link(msgspec.Struct, frozen=True):
@@ -21,6 +21,7 @@ class Link(msgspec.Struct, frozen=True):
         master: the bridge that it is a port of.
         subnets: the subnet of each of its IPv4 addresses.
         group: its device group; 0 is the default one.
+        peer_mac: the hardware address of the container behind a bridge port.
     """
 
     name: str
@@ -31,6 +32,8 @@ class Link(msgspec.Struct, frozen=True):
     mac: str = ""
     group: int = 0
     has_hairpin: bool = False
+    index: int = 0
+    peer_mac: str = ""
 
 
 class Route(msgspec.Struct, frozen=True):

@@ -21,7 +21,7 @@ from discovery.containers.model import compose
 from discovery.containers.model.container import EngineNetwork, Inspected
 from discovery.containers.model.desired import Options
 from discovery.containers.model.host_roles import HostRoles
-from discovery.containers.model.overlay_files import ClusterAddress, Services
+from discovery.containers.model.overlay_files import BalancedService, ClusterAddress, Services
 from discovery.containers.network.model import access, services, sources
 from discovery.containers.network.model.calls import Situation
 from discovery.containers.network.model.host import HostState, Link
@@ -190,7 +190,13 @@ def plan(facts: Facts, cache: Cache) -> Installation:
     if facts.has_old_addresses:  # as after a freeze: a new container would get the calls for the address's last owner
         state = state.without_new_ports()
     situation = Situation(
-        kernel, census.containers, census.targets, census.callers, facts.wanted.by_address, facts.cluster.openings
+        plan=kernel,
+        containers=census.containers,
+        targets=census.targets,
+        callers=census.callers,
+        services=facts.wanted.by_address,
+        openings=facts.cluster.openings,
+        inactive=dict(_inactive_copies(facts)),
     )
     entries = {id: _entry(census, id, addresses.get(id, "")) for id in census.containers}
     return Installation(kernel, state, situation, entries, _announced(facts, groups, targets))
@@ -240,6 +246,15 @@ def _last_resorts(facts: Facts, planned: services.Planner) -> dict[str, frozense
         if group is not None:
             members[namespace_in(facts.environment, group.project)].add(caller)
     return {address: frozenset(members[namespace]) for address, namespace in planned.last_resorts.items()}
+
+
+def _inactive_copies(facts: Facts) -> Iterator[tuple[str, BalancedService]]:
+    """Yield each bridge address of an inactive copy, with its service."""
+    for id, inspected in facts.census.containers.items():
+        if facts.census.roles[id] != "inactive":
+            continue
+        if names := compose.registered_as(inspected.container.labels, facts.environment):
+            yield from ((network.ipv4, BalancedService(*names)) for network in inspected.container.networks)
 
 
 def _entry(census: Census, id: str, address: str) -> ClusterAddress:

@@ -15,6 +15,7 @@ from discovery.base.traffic import balancing, reach
 from discovery.base.traffic.reach import block_of
 from discovery.base.traffic.subnet_users import SubnetUsers
 from discovery.containers.model.overlay_files import CONFIRMED_S_MAX, Backend, BalancedService, Services, is_recent
+from discovery.containers.network.model.forwarding import Balanced
 from discovery.containers.network.model.host import HostState
 from discovery.containers.network.model.plan import ANY_PORT, Balancing, ServiceRules, Slots, Tunnel
 from discovery.containers.network.model.targets import Target
@@ -89,6 +90,13 @@ class Planner:
         in_use_s = [each for times in self._unconfirmed_s.values() for each in times if is_recent(each, now_s)]
         valid_until_s = min([wanted.confirmed_s, *in_use_s]) + CONFIRMED_S_MAX if is_confirmed else None
         return rules, Balancing(self._slots, valid_until_s, frozenset(dead_peers), self._active_hosts)
+
+    def balanced(self, service: tuple[str, str]) -> Balanced | None:
+        """Return the address of a service as of the last plan, if it has one. After a restore, it can have two."""
+        addresses = [each for each in self._addresses.get(service, ()) if each in self._slots]
+        if not addresses:
+            return None
+        return Balanced(addresses[0], self._slots[addresses[0]], addresses[0] in self.last_resorts)
 
     def addresses_in(self, namespace: str) -> list[str]:
         """Return the service addresses of a namespace and the addresses of their instances, as of the last plan."""

@@ -60,12 +60,14 @@ class CallCounter:
         self._has_rounds = asyncio.Event()
         self._callees: dict[str, tuple[float, Callee | None]] = {}  # by cluster address, after the time of the lookup
         self._refusals = calls.Refusals()
+        self._fenced = calls.FencedCalls()
         daemon.link.send(self._state.totals)
 
     def conditions(self) -> Iterator[Condition]:
-        """Yield advice about the callers that keep being refused."""
+        """Yield the conditions about the callers that keep being refused."""
         if self._situation is not None:
             yield from self._refusals.conditions(self._situation.openings, time.monotonic())
+            yield from self._fenced.conditions(self._situation, time.monotonic())
 
     async def collect(self, situation: Situation, *, must_read: bool) -> None:
         """Take the calls under the last plan, before the next one is applied."""
@@ -104,6 +106,7 @@ class CallCounter:
             callee = callees.get(each.address_to_look_up)
             tallies.append(each.tally(callee))
             self._refusals.note(tallies[-1], callee, time.monotonic())
+            self._fenced.note(each, time.monotonic())
         totals = self._state.totals.plus(tallies)
         if readings.was_full or self._has_lost_rounds:
             totals = replace(totals, is_truncated=True)

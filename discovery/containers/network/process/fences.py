@@ -1,9 +1,11 @@
 """Keep the fence (:mod:`discovery.containers.network.model.fence`) in the kernel, from before the engines start."""
 
 import asyncio
+import contextlib
 import itertools
 import logging
-from collections.abc import Callable, Iterator, Mapping, Sequence
+import time
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -13,10 +15,12 @@ from discovery.base.conditions import Condition
 from discovery.base.system import resources
 from discovery.base.system.saved_copy import SavedCopy
 from discovery.base.system.state_file import StateFile
+from discovery.base.system.tasks import wait_for_event
 from discovery.containers.model.container import Inspected
 from discovery.containers.model.host_roles import HostRoles
-from discovery.containers.network.kernel import control, nftables
-from discovery.containers.network.model.fence import Fence, plan_fence, subnets_of
+from discovery.containers.network.kernel import control, fence_table, nftables
+from discovery.containers.network.model.fence import Fence, Offer, plan_fence, shared_service, subnets_of
+from discovery.containers.network.model.forwarding import Balanced, Names, Owner
 from discovery.containers.network.model.host import HostState
 from discovery.containers.network.process.engines import LocalEngine
 
@@ -24,6 +28,8 @@ logger: Final = logging.getLogger(__name__)
 
 FILE: Final = "fence.json"
 CONDITION: Final = "project_fence"
+ATTEND_INTERVAL_S: Final = fence_table.ATTENDED_S / 3
+APPROVAL_INTERVAL_S: Final = 0.3  # a caller repeats its first packet after a second
 
 
 class BootFence(msgspec.Struct, frozen=True):
@@ -32,11 +38,13 @@ class BootFence(msgspec.Struct, frozen=True):
     Args:
         subnets: those that have one of several copies of a service.
         precautions: those that have the only known copy of a service in a shared project.
+        owners: for the next process of this boot, by bridge address.
     """
 
     subnets: dict[str, tuple[str, ...]] = {}
     boot: str = ""
     precautions: dict[str, tuple[str, ...]] = {}
+    owners: dict[str, Owner] = {}
 
 
 def close_after_boot(directory: Path, boot: str, *, with_precautions: bool = True) -> None:
@@ -52,10 +60,9 @@ def close_after_boot(directory: Path, boot: str, *, with_precautions: bool = Tru
 
 
 class Fences:
-    """The fence of this host.
+    """The fence of this host. Run :meth:`attend` and ``saved`` as tasks.
 
     Attributes:
-        saved: run it as a task.
         is_current: the last :meth:`update` knew all containers, and the kernel has their fence.
     """
 
@@ -63,32 +70,74 @@ class Fences:
         self.saved: Final = SavedCopy(StateFile(directory / FILE, BootFence()), "its fenced networks")
         self.is_current = False
         self._boot = boot
+        self._owners = self.saved.value.owners if self.saved.value.boot == boot else {}
         self._inputs: object = None
         self._wanted = Fence()
         self._installed: Fence | None = None
+        self._has_changed = asyncio.Event()
         self._error = ""
 
-    async def update(self, engines: Sequence[LocalEngine], roles: HostRoles, state: HostState) -> None:
-        """Make the kernel agree with the containers and their roles."""
+    async def update(
+        self,
+        engines: Sequence[LocalEngine],
+        roles: HostRoles,
+        state: HostState,
+        balanced: Callable[[Names], Balanced | None] = lambda service: None,
+        unmapped: Collection[str] = (),
+    ) -> None:
+        """Make the kernel agree with the containers and their roles.
+
+        Args:
+            state: observed before the containers were last known to run.
+            balanced: returns the address of a service, as the kernel has it.
+            unmapped: see :class:`Offer`.
+        """
         self.is_current = False
         listed = {engine.inventory.engine.url: engine.all_containers() for engine in engines if engine.is_complete}
         unlisted = {engine.inventory.engine.url for engine in engines} - listed.keys()
         if not unlisted.isdisjoint([*self.saved.value.subnets, *self.saved.value.precautions]):
             return  # the installed fence is all that is known about that engine
-        if (listed, roles, state) != self._inputs:
-            self._inputs = (listed, roles, state)
-            self._wanted = plan_fence(itertools.chain.from_iterable(listed.values()), roles, state)
+        if unlisted and self._owners and self._installed is None:
+            return  # their addresses would look vacant
+
+        containers = list(itertools.chain.from_iterable(listed.values()))
+        services = {shared_service(each.container.labels, roles) for each in containers}
+        services.update(owner.service for owner in self._owners.values())
+        offer = Offer({each: found for each in filter(None, services) if (found := balanced(each))}, unmapped)
+        if (listed, roles, state, offer) != self._inputs:
+            self._inputs = (listed, roles, state, offer)
+            self._wanted = plan_fence(containers, roles, state, offer, self._owners)
+            self._owners = self._wanted.owners
             self._save(listed, roles, state)
 
         try:
-            is_flushed = bool(self._wanted.subnets) and not nftables.has_fence()
+            is_flushed = bool(self._wanted) and not nftables.has_fence()
             if self._wanted != self._installed or is_flushed:
                 await asyncio.to_thread(control.set_fence, self._wanted)
+                self._has_changed.set()
         except OSError as error:  # the other rules must not fail with it
             self._installed, self._error = None, str(error)
         else:
             self._installed, self._error = self._wanted, ""
             self.is_current = not unlisted
+
+    async def attend(self) -> None:
+        """Do what the kernel needs from a running process, until canceled."""
+        attended_s = time.monotonic()
+        while True:
+            self._has_changed.clear()
+            fence = self._installed or Fence()
+            if any(each.is_vacant for each in fence.forwards):
+                pause_s: float | None = APPROVAL_INTERVAL_S
+                with contextlib.suppress(OSError):  # the callers repeat their packets
+                    await asyncio.to_thread(control.approve_waiting_flows, fence)
+            else:
+                pause_s = ATTEND_INTERVAL_S if fence.needs_attendance else None
+            if fence.needs_attendance and time.monotonic() - attended_s >= ATTEND_INTERVAL_S:
+                attended_s = time.monotonic()
+                with contextlib.suppress(OSError):  # `update` restores the tables, or reports why it cannot
+                    await asyncio.to_thread(control.attend_fence)
+            await wait_for_event(self._has_changed, pause_s)
 
     def _save(self, listed: Mapping[str, Sequence[Inspected]], roles: HostRoles, state: HostState) -> None:
         def subnets_where(test: Callable[[Mapping[str, str]], bool]) -> dict[str, tuple[str, ...]]:
@@ -99,11 +148,16 @@ class Fences:
             return found
 
         subnets, precautions = subnets_where(roles.is_copy), subnets_where(roles.may_get_copy)
-        self.saved.set(BootFence(subnets, self._boot, precautions) if subnets or precautions else BootFence())
+        is_needed = subnets or precautions or self._owners
+        self.saved.set(BootFence(subnets, self._boot, precautions, self._owners) if is_needed else BootFence())
 
     def conditions(self) -> Iterator[Condition]:
         """Yield what keeps the fence from its job."""
         yield from self.saved.conditions
+        if self._error and self._wanted.shared_subnets and not self._wanted.subnets:
+            what = f"cannot forward the calls to a replica that is not ready: {self._error}"
+            remedy = "call SERVICE.PROJECT instead of a bare name, or use a kernel with nftables for bridges"
+            yield Condition(CONDITION, what, resources.remedy_for(self._error, remedy))
         if self._error and self._wanted.subnets:
             what = f"cannot keep calls from the inactive copies of services: {self._error}"
             remedy = "stop the copies that `discovery project list` shows, or use a kernel with nftables for bridges"

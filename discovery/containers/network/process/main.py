@@ -130,6 +130,7 @@ class Overlay:
         tasks.spawn("main", self._membership.saved.run(durable=True))
         tasks.spawn("main", self._roles.run())
         tasks.spawn("main", self._roles.saved.run(durable=True))
+        tasks.spawn("main", self._fences.attend())
         tasks.spawn("main", self._fences.saved.run(durable=True))
         tasks.spawn("main", self._report.run())
         tasks.spawn("main", self._stand_in.run())
@@ -274,13 +275,13 @@ class Overlay:
             await self._observe()
 
         state, settings = self._state, self._settings
-        await self._fences.update(self._engines, self.roles(), state)
         membership, path_mtus = self._membership.saved.value, self._probes.path_mtus
         tunnel, raised = plan_tunnel(
             membership, state, settings.overlay, settings.overlay_public, path_mtus, settings.environment
         )
         if tunnel is not None:
             return await self._install(tunnel, state, raised)
+        await self._fences.update(self._engines, self.roles(), state)
         if state.tunnel is not None:
             await asyncio.to_thread(control.remove)
         if membership.own is None and not self._membership.conditions():
@@ -327,7 +328,13 @@ class Overlay:
             self._stand_in.offer(stand_in.candidates(tunnel, facts.cluster.hosts), tunnel.own.address)
         # The counts so far were made under the old rules, so collect them before those change.
         await self._calls.collect(planned.situation, must_read=planned.kernel != self._applied)
-        await self._apply(planned.kernel, planned.state)
+        try:
+            await self._apply(planned.kernel, planned.state)
+        finally:  # the fence forwards to the new slots, but must not depend on them
+            unmapped = census.containers.keys() - census.targets.keys()
+            await self._fences.update(
+                self._engines, self.roles(), planned.state, self._cache.services.balanced, unmapped
+            )
         self._probes.doubt({*facts.wanted.suspect_hosts, *facts.wanted.failed_s})
 
         installed = Services() if self._kernel.service_error else facts.wanted

@@ -117,8 +117,10 @@ def test_removed_container_frees_its_name_at_once_only_in_a_shared_project():
     assert not ROLES.outlasts_container(ContainerService("shop", "db", True))
 
 
-def test_network_without_a_second_copy_has_no_fence():
-    assert plan_fence([container("cache.shop", 2), container("db.theirs", 3)], ROLES, STATE) == Fence()
+def test_network_of_a_shared_project_is_fenced_before_a_second_copy_is_created():
+    fence = plan_fence([container("cache.shop", 2), container("db.theirs", 3)], ROLES, STATE)
+
+    assert fence == Fence(admitted=("02:42:00:00:01:02", "02:42:00:00:01:03"), shared_subnets=(SUBNET,))
 
 
 def test_fence_refuses_an_inactive_copy_and_holds_the_calls_of_a_waiting_one():

@@ -108,12 +108,24 @@ def test_program_serves_only_the_environment_of_its_host(server, fields, is_give
     assert (server.ask("mail.default", SHOP) == "10.1.1.7") == is_given
 
 
-def test_name_that_the_callers_host_has_stays_there(server):
+def test_another_hosts_copy_stands_in_for_a_stopped_container(server):
     set_own(server, WEB, DB)
 
+    assert server.ask("db", SHOP) == SHOP_DB
+    assert server.ask("postgres.dns.discovery", SHOP) == SHOP_DB
+
+
+def test_name_of_one_stopped_container_leads_to_no_other(server):
+    set_own(server, WEB, replace(DB, hostnames=("postgres",)))
+
+    assert server.ask("postgres", SHOP) == "NXDOMAIN"
+
+
+def test_name_that_only_the_callers_host_has_is_left_to_its_engine(server):
+    set_own(server, WEB, DB)
+    put_other(server)
+
     assert server.ask("db", SHOP) == "NXDOMAIN"
-    assert server.ask("postgres.dns.discovery", SHOP) == "NXDOMAIN"
-    assert server.ask("db.shop", SHOP) == SHOP_DB
 
 
 @pytest.mark.parametrize("client", [SHOP, BLOG, LONER, MEMBER])
