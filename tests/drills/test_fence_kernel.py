@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from discovery.base.model import REPLICATED
+from discovery.base.model import REPLICATED, Port
 from discovery.base.traffic.roles import Project, Roles
 from discovery.containers.model.container import Container, EngineNetwork, Inspected, Network
 from discovery.containers.model.host_roles import HostRoles
@@ -15,9 +15,10 @@ from discovery.containers.network.kernel import control, fence_table, nftables
 from discovery.containers.network.model.access import plan_access
 from discovery.containers.network.model.calls import Call
 from discovery.containers.network.model.fence import Fence, Offer, plan_fence
+from discovery.containers.network.model.forwarding import Balanced
 from discovery.containers.network.model.services import Planner
 from discovery.containers.network.model.targets import Caller
-from harness.containers.bridges import DROPPED, REFUSED, SILENCE_S, TIMEOUT_S
+from harness.containers.bridges import DROPPED, REFUSED, SILENCE_S, TIMEOUT_S, exchange
 from harness.containers.overlay_site import WEB, overlay_site, target
 
 COPY, NEIGHBOR, NEWCOMER = "172.17.0.2", "172.17.0.3", "172.17.0.4"
@@ -28,11 +29,13 @@ PORTS = {(port, protocol): COPY for port in (80, 81, 90) for protocol in ("tcp",
 PATIENCE_S = 120  # under emulation, each `nft` takes seconds
 
 
-def inspected(service, address):
-    compose = {"project": "shop", "service": service, "container-number": "1"}
+def inspected(name, address):
+    service, _, project = name.partition(".")
+    compose = {"project": project or "shop", "service": service, "container-number": "1"}
     labels = {f"com.docker.compose.{key}": value for key, value in compose.items()}
     network = Network("back", address, mac="02:42:" + socket.inet_aton(address).hex(":"))
-    return Inspected(Container("docker", address, service, labels, "running", 7, "now", networks=(network,)), NETWORKS)
+    fields = {"networks": (network,), "exposed": (Port(None, 80, "udp"),)}
+    return Inspected(Container("docker", address, service, labels, "running", 7, "now", **fields), NETWORKS)
 
 
 class Shop:
@@ -61,11 +64,14 @@ class Shop:
 
         active_hosts = {"shop/web": active_host, "shop/app": REPLICATED, "shop/other": REPLICATED}
         roles = HostRoles(Roles(is_enforced=True, projects={"shop": Project()}, active_hosts=active_hosts), "host0")
-        offer = Offer({("shop", "web"): planner.balanced(("shop", "web"))} if has_address else {})
+        services = {("shop", "web"): planner.balanced(("shop", "web"))} if has_address else {}
+        offer = Offer(services | {("shop", "other"): Balanced("10.210.255.2", {(80, "tcp"): (COPY, REMOTE)})})
         containers = [inspected(service, address) for address, service in self.containers.items()]
-        self.fence = plan_fence(containers, roles, host.observe(), offer, self.fence.owners)
+        owners = self.fence.owners
+        self.fence = plan_fence(containers, roles, host.observe(), offer, owners)
         with host.inside():
-            control.set_fence(self.fence)
+            control.set_fence(self.fence, self.fence.moved_since(owners))
+            control.attend_fence()
 
     def stop_copy(self):
         self.copy.shell("ip link delete br0")
@@ -77,7 +83,6 @@ class Shop:
             answer = pool.submit(self.neighbor.call, COPY, timeout_s=timeout_s)
             while not answer.done():
                 with self.host.inside():
-                    control.attend_fence()
                     control.approve_waiting_flows(self.fence)
                 time.sleep(0.1)
         return answer.result()
@@ -140,7 +145,7 @@ def test_inactive_copy_without_a_service_address_refuses_and_counts(shop):
     assert shop.neighbor.call(COPY) == REFUSED
     assert shop.neighbor.send(COPY) == REFUSED
     with shop.host.inside():
-        assert shop.host.kernel.read_calls() == ({Call(NEIGHBOR, COPY, "80/tcp"): 1},) * 2
+        assert shop.host.kernel.read_calls() == ({Call(NEIGHBOR, COPY, port): 1 for port in ("80/tcp", "80/udp")},) * 2
 
 
 def test_replica_keeps_the_ports_that_it_serves_or_that_no_other_does(shop):
@@ -232,3 +237,25 @@ def test_containers_of_one_service_call_each_other(shop):
     assert sibling.call(COPY) == "web"
     assert shop.neighbor.call(COPY) == "remote"
     assert shop.neighbor.call(NEWCOMER) == "remote"
+
+
+def test_unready_replica_keeps_the_calls_of_strangers_and_the_replies_to_its_own(shop):
+    stranger = shop.host.start("stranger", "br0", NEWCOMER)
+    shop.containers[NEWCOMER] = "proxy.edge"
+    shop.settle(REMOTE_COPY)
+    query = shop.copy.open_socket(socket.SOCK_DGRAM)
+    query.bind(("", 90))
+
+    assert shop.neighbor.send(COPY) == "remote"
+    assert stranger.call(COPY) == "web"
+    assert exchange(query, NEIGHBOR, 80, b"?") == "neighbor"
+
+
+def test_inactive_copy_refuses_after_the_overlay_is_removed(shop):
+    shop.settle(REMOTE_COPY, active_host="host1")
+
+    with shop.host.inside():
+        control.remove()
+        assert not nftables.can_forward()
+
+    assert shop.neighbor.call(COPY) == REFUSED

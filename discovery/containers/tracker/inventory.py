@@ -110,6 +110,11 @@ class Inventory:
         self._resync_at = math.inf
         self._incomplete_resyncs = 0  # consecutive resyncs in which an inspection failed
 
+    @property
+    def is_connected(self) -> bool:
+        """Whether the engine reports its changes."""
+        return self.synced and not self._failures
+
     async def run(self) -> None:
         """Watch the engine forever. Reconnect with backoff when it is unavailable."""
         while True:

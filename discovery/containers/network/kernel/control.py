@@ -118,20 +118,27 @@ def remove() -> None:
     routing.delete_interface()  # first, because the rules guard it
     nftables.delete_tables()
     routing.delete_rules()
+    nftables.end_forwarding()
     routing.delete_witnesses()
     routing.empty_group(links.KNOWN_PORTS_GROUP)  # hairpin mode stays: engines set it too
     _set_accept_rule("")
 
 
-def set_fence(fence: Fence) -> None:
-    """Replace the fence. It does not depend on the tunnel, so :func:`remove` leaves it. Raises OSError."""
+def set_fence(fence: Fence, moved: Mapping[str, str] = {}) -> None:
+    """Replace the fence. It does not depend on the tunnel, so :func:`remove` leaves its refusals. Raises OSError.
+
+    Args:
+        moved: the bridge addresses whose open connections must keep a former service address.
+    """
     if not fence:
         nftables.delete_fence()
         routing.delete_witnesses()
         return
     with contextlib.suppress(CommandFailed):  # a port goes away with its container
         _batch("ip -force", fence_table.witness_commands(fence))
-    _run("nft -f -", fence_table.transaction(fence))
+    flows = nftables.forwarded_flows() if moved else ()
+    pinned = [flow._replace(called=moved[flow.called]) for flow in flows if flow.called in moved]
+    _run("nft -f -", fence_table.transaction(fence, pinned))
 
 
 def attend_fence() -> None:

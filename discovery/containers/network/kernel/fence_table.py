@@ -27,6 +27,8 @@ from discovery.containers.network.model.forwarding import Forward
 from discovery.containers.network.model.host import RULE_PROTOCOL
 
 TABLE: Final = "discovery_fence"
+FORWARDING_CHAIN: Final = "to_owner"
+"""Without its rules, the fence only refuses."""
 REFUSED_MARK: Final = "0x200"
 FORWARDED_MARK: Final = "0x100"
 CLIENT_PORT_MIN: Final = 32768  # the default start of net.ipv4.ip_local_port_range
@@ -63,6 +65,7 @@ table inet $table {
     counter fenced {}
     set refusals { type ipv4_addr . ipv4_addr . inet_proto . inet_service; flags dynamic; size 4096; }
     set waiting { type $flow_type; flags dynamic, timeout; size 8192; }
+    set pinned { type $flow_type; flags dynamic, timeout; size 262144; }
     set approved { type $flow_type; flags timeout; }
     chain prerouting { type filter hook prerouting priority -310; }
     chain prove {}
@@ -85,13 +88,17 @@ class Flow(NamedTuple):
     port: int
 
 
-def transaction(fence: Fence) -> str:
-    """Return the input that replaces the rules. They are few, so they are always written whole."""
+def transaction(fence: Fence, pinned: Iterable[Flow] = ()) -> str:
+    """Return the input that replaces the rules. They are few, so they are always written whole.
+
+    Args:
+        pinned: open connections with the service address that they keep, although their bridge address has another.
+    """
     chains = {
         "bridge": {
             "prerouting": _from_bridge(fence),
             "to_neighbor": _to_neighbor(fence),
-            "to_owner": _to_owner(fence),
+            FORWARDING_CHAIN: _to_owner(fence),
             "new_connection": _new_connection(fence),
             "divert": _divert(fence),
             "to_host": _to_host(fence),
@@ -101,7 +108,7 @@ def transaction(fence: Fence) -> str:
         "inet": {
             "prerouting": _at_host(fence),
             "prove": _prove(fence),
-            "to_service": map(_to_service, fence.forwards),
+            "to_service": _to_service(fence),
             "refuse": _refuse(),
             "before_overlay": _before_overlay(fence),
             "after_overlay": _after_overlay(fence),
@@ -113,7 +120,9 @@ def transaction(fence: Fence) -> str:
         for chain, rules in rules_by_chain.items():
             lines.append(f"flush chain {family} {TABLE} {chain}")
             lines += (f"add rule {family} {TABLE} {chain} {rule}" for rule in rules)
-    return "\n".join([*lines, attendance()])
+    if elements := _timed(pinned, "5d"):
+        lines.append(f"add element inet {TABLE} pinned {elements}")
+    return "".join(f"{line}\n" for line in lines)
 
 
 def attendance() -> str:
@@ -124,8 +133,7 @@ def attendance() -> str:
 
 def approval(flows: Iterable[Flow]) -> str:
     """Return the input that lets waiting connections pass. TCP repeats its first packet after 1 to 4 s."""
-    elements = _set(f"{' . '.join(map(str, flow))} timeout 5s" for flow in flows)
-    return f"add element inet {TABLE} approved {elements}\n"
+    return f"add element inet {TABLE} approved {_timed(flows, '5s')}\n"
 
 
 def witness_commands(fence: Fence) -> Iterator[str]:
@@ -172,21 +180,23 @@ def _to_owner(fence: Fence) -> Iterator[str]:
     yield f"{_FLOW} @closing update @closing {{ {_FLOW} timeout 2m }} goto to_host"
     yield "ip frag-off & 0x1fff != 0 ip saddr . ip daddr @fragmenting goto to_host"  # it has no ports
     yield "ip frag-off & 0x1fff != 0 return"
-    yield f"udp dport < {CLIENT_PORT_MIN} goto new_connection"
-    for each in fence.forwards:
-        if ports := _like_client_ports(each.exposed):
-            yield f"ip daddr {each.address} udp dport {ports} goto new_connection"
+    for each in filter(lambda each: each.is_open, fence.forwards):
+        if each.exposed:
+            yield f"ip daddr {each.address} udp dport {_set(map(str, each.exposed))} goto new_connection"
+        if each.is_inactive or each.is_vacant:  # an active container may expect a reply at any other port
+            yield f"ip daddr {each.address} udp dport < {CLIENT_PORT_MIN} goto new_connection"
 
 
 def _new_connection(fence: Fence) -> Iterator[str]:
-    for each in filter(lambda each: each.ports, fence.forwards):
+    for each in filter(lambda each: each.is_open, fence.forwards):
         matches = [f"ip daddr {each.address}"]
-        if each.siblings:
+        if not each.is_inactive:
+            # Without the container process, nothing would end this.
+            matches.append(f"ip saddr {_set(each.members)} meta protocol @attended")
+        elif each.siblings:
             matches.append(f"ip saddr != {_set(each.siblings)}")
         if listed := [f"{protocol} . {number}" for number, protocol in each.ports.listed]:
             matches.append(f"meta l4proto . th dport {'!= ' if each.ports.all_but else ''}{_set(listed)}")
-        if each.needs_attendance:
-            matches.append("meta protocol @attended")
         yield f"{' '.join(matches)} goto divert"
 
 
@@ -255,13 +265,20 @@ def _prove(fence: Fence) -> Iterator[str]:
     yield "drop"
 
 
-def _to_service(forward: Forward) -> str:
-    translation = f"ct original zone set {_zone(forward)} ip daddr set {forward.owner.service_address}"
-    return f"ip daddr {forward.address} {translation} accept"
+def _to_service(fence: Fence) -> Iterator[str]:
+    for each in fence.forwards:
+        yield f"ip daddr {each.address} ct original zone set {_zone(each)}"
+        for former in each.owner.former:
+            yield f"ip daddr {each.address} ip daddr set {former} {_SYN} {_FLOW} @pinned delete @pinned {{ {_FLOW} }}"
+            yield f"ip daddr {former} {_FLOW} @pinned update @pinned {{ {_FLOW} timeout 5d }} accept"
+            yield f"ip daddr {former} ip daddr set {each.address}"
+        yield f"ip daddr {each.address} ip daddr set {each.owner.service_address} accept"
 
 
 def _refuse() -> Iterator[str]:
-    yield f'{_SYN} counter name "fenced" add @refusals {{ ip saddr . ip daddr . meta l4proto . tcp dport counter }}'
+    count = 'counter name "fenced" add @refusals { ip saddr . ip daddr . meta l4proto . th dport counter }'
+    yield f"{_SYN} {count}"
+    yield f"meta l4proto udp {count}"
     yield "meta l4proto tcp reject with tcp reset"
     yield "reject"
 
@@ -274,7 +291,7 @@ def _before_overlay(fence: Fence) -> Iterator[str]:
 
 
 def _after_overlay(fence: Fence) -> Iterator[str]:
-    """Refuse that too if the overlay has not, as after its removal."""
+    """Refuse that too if the overlay has not, as when a firewall has flushed its table."""
     yield from _ONLY_UNTRANSLATED
     for subnet in sorted({each.place.subnet for each in fence.forwards}):
         yield f"ip saddr {subnet} meta l4proto tcp reject with tcp reset"
@@ -294,7 +311,7 @@ def _zone(forward: Forward) -> int:
 
 
 def _with_witness(fence: Fence) -> Iterator[Forward]:
-    return (each for each in fence.forwards if each.ports and each.bridge_port)
+    return (each for each in fence.forwards if each.is_open and each.bridge_port)
 
 
 def _witness(forward: Forward) -> IPv4Address:
@@ -312,6 +329,10 @@ def _destinations(subnets: tuple[str, ...]) -> Iterator[str]:
 
 def _like_client_ports(ports: Iterable[int]) -> str:
     return _set(str(port) for port in ports if port >= CLIENT_PORT_MIN)
+
+
+def _timed(flows: Iterable[Flow], timeout: str) -> str:
+    return _set(f"{' . '.join(map(str, flow))} timeout {timeout}" for flow in flows)
 
 
 def _set(items: Iterable[str]) -> str:

@@ -84,13 +84,32 @@ def has_fence() -> bool:
     return all(any(_dump(_GETRULE, family, _FENCE_TABLE)) for family in (_BRIDGE, _INET))
 
 
+def can_forward() -> bool:
+    """Return whether the fence has all its rules. Raises OSError."""
+    chains = {netlink.text(_attributes(rule)[_RULE_CHAIN]) for rule in _dump(_GETRULE, _BRIDGE, _FENCE_TABLE)}
+    return fence_table.FORWARDING_CHAIN in chains and has_fence()
+
+
+def end_forwarding() -> None:
+    """Make the fence refuse the calls to inactive copies, if it exists. Raises OSError."""
+    chain = netlink.attribute(_RULE_CHAIN, fence_table.FORWARDING_CHAIN.encode() + b"\0")
+    _delete(_DELRULE, _BRIDGE, _FENCE_TABLE + chain)
+
+
+def forwarded_flows() -> set[fence_table.Flow]:
+    """Return the open connections that the fence has forwarded. Raises OSError."""
+    with contextlib.suppress(FileNotFoundError):
+        return _flows(_BRIDGE, b"open\0")
+    return set()
+
+
 def waiting_flows() -> set[fence_table.Flow]:
     """Return the connections to vacant addresses that the fence has not let pass yet. Raises OSError."""
-    return _flows(b"waiting\0") - _flows(b"approved\0")
+    return _flows(_INET, b"waiting\0") - _flows(_INET, b"approved\0")
 
 
-def _flows(name: bytes) -> set[fence_table.Flow]:
-    keys = (_nested(element, _ELEMENT_KEY, _DATA_VALUE) for element in _elements(_INET, _FENCE_TABLE, name))
+def _flows(family: int, name: bytes) -> set[fence_table.Flow]:
+    keys = (_nested(element, _ELEMENT_KEY, _DATA_VALUE) for element in _elements(family, _FENCE_TABLE, name))
     return {
         fence_table.Flow(socket.inet_ntoa(source), socket.inet_ntoa(called), *numbers)
         for source, called, *numbers in map(_FLOW_KEY.unpack, keys)
@@ -184,9 +203,13 @@ def delete_service_table() -> None:
 
 
 def _delete_table(family: int, name: bytes) -> None:
+    _delete(_DELTABLE, family, name)
+
+
+def _delete(kind: int, family: int, selection: bytes) -> None:
     transaction = (
         netlink.message(_BATCH_BEGIN, _BATCH, _NLM_F_REQUEST)
-        + netlink.message(_DELTABLE, _HEADER.pack(family, 0) + name)
+        + netlink.message(kind, _HEADER.pack(family, 0) + selection)
         + netlink.message(_BATCH_END, _BATCH, _NLM_F_REQUEST)
     )
     try:

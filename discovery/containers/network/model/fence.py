@@ -59,14 +59,15 @@ class Fence(msgspec.Struct, frozen=True):
         return bool(self.subnets or self.shared_subnets)
 
     @property
-    def needs_attendance(self) -> bool:
-        """Whether some of its rules end if the container process does."""
-        return bool(self.shared_subnets) or any(each.needs_attendance for each in self.forwards)
-
-    @property
     def owners(self) -> dict[str, Owner]:
         """What the next plan must remember, by bridge address."""
         return {each.address: each.owner for each in self.forwards}
+
+    def moved_since(self, owners: Mapping[str, Owner]) -> dict[str, str]:
+        """Return the bridge addresses that now lead to another service, each with the service address that it had."""
+        before = {address: owner.service_address for address, owner in owners.items()}
+        moved = (each for each in self.forwards if before.get(each.address) in each.owner.former)
+        return {each.address: before[each.address] for each in moved}
 
     def still_vacant(self, state: HostState) -> set[str]:
         """Return the vacant addresses that no new container can have. An engine adds its port before its name."""
@@ -152,11 +153,12 @@ def _neighbors(
     container = inspected.container
     role = roles.of(container.labels)
     service = shared_service(container.labels, roles)
+    project, _ = compose.registered_as(container.labels, roles.environment) or ("", "")
     is_mapped = role == "inactive" or container.id not in offer.unmapped
     for attached, network in _bridge_networks(inspected):
         may_forward = is_mapped and network.has_icc and not network.is_internal
         for place in filter(None, map(places.get, network.subnets)):
-            neighbor = Neighbor(container, role, service, place, may_forward=may_forward)
+            neighbor = Neighbor(container, role, service, project, place, may_forward=may_forward)
             if container.alive and _MAC.fullmatch(attached.mac) and reach.is_within(attached.ipv4, (place.subnet,)):
                 port = ports.get((place.bridge, attached.mac), 0)
                 neighbor = neighbor._replace(address=attached.ipv4, mac=attached.mac, port=port)

@@ -9,7 +9,7 @@ The kernel sees addresses, not names, so a call that may mean one container amon
 
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -22,6 +22,7 @@ from discovery.containers.network.model.plan import ANY_PORT, Slots
 Names = tuple[str, str]
 """The namespace and the name of a service."""
 Port = tuple[int, str]
+FORMER_ADDRESSES_MAX: Final = 4
 
 
 class Balanced(NamedTuple):
@@ -45,6 +46,7 @@ class Neighbor(NamedTuple):
 
     Args:
         service: its service, if that is in a shared project, and the container is not a one-off.
+        project: the namespace of its project, or empty.
         address: its IPv4 address there; empty while it is stopped.
         port: the index of its bridge port, or 0 if that is not known.
         may_forward: the bridge's containers may call each other and service addresses, and it has a cluster address.
@@ -53,6 +55,7 @@ class Neighbor(NamedTuple):
     container: Container
     role: Role
     service: Names | None
+    project: str
     place: Place
     address: str = ""
     mac: str = ""
@@ -65,12 +68,20 @@ class Owner(msgspec.Struct, frozen=True):
 
     Args:
         is_replaced: another container has had the address since. Only the open connections are still forwarded.
+        former: the service addresses of earlier owners, to which connections may still be open; the latest first.
     """
 
     service: Names
     service_address: str
     mac: str
     is_replaced: bool = False
+    former: tuple[str, ...] = ()
+
+    def after(self, previous: Owner) -> Owner:
+        """Return this owner with the service addresses that its predecessor leaves behind."""
+        former = dict.fromkeys((previous.service_address, *previous.former))
+        former.pop(self.service_address, None)
+        return replace(self, former=tuple(former)[:FORMER_ADDRESSES_MAX])
 
 
 class Ports(msgspec.Struct, frozen=True):
@@ -91,6 +102,8 @@ class Forward(msgspec.Struct, frozen=True):
         bridge_port: the index of the container's, which the kernel deletes before the address can have a new owner.
             It is 0 if the address is *vacant*. Each call then waits for the proof that it still is.
         siblings: the addresses of the service's other containers, whose calls are never forwarded.
+        members: those of the project's other containers. Unless it is inactive, only their calls are forwarded,
+            because the other instances may refuse a stranger that has joined this network.
         exposed: the container's port numbers.
         is_inactive: the container must get no call, even if the container process has stopped.
     """
@@ -101,18 +114,19 @@ class Forward(msgspec.Struct, frozen=True):
     ports: Ports = Ports()
     bridge_port: int = 0
     siblings: tuple[str, ...] = ()
+    members: tuple[str, ...] = ()
     exposed: tuple[int, ...] = ()
     is_inactive: bool = False
 
     @property
-    def is_vacant(self) -> bool:
-        """Whether it forwards the calls to an address that no container has."""
-        return bool(self.ports) and not self.bridge_port
+    def is_open(self) -> bool:
+        """Whether it forwards any new connection."""
+        return bool(self.ports and (self.is_inactive or self.members))
 
     @property
-    def needs_attendance(self) -> bool:
-        """Whether it ends with the container process, which could otherwise never end it."""
-        return bool(self.ports) and not self.is_inactive
+    def is_vacant(self) -> bool:
+        """Whether it forwards the calls to an address that no container has."""
+        return self.is_open and not self.bridge_port
 
 
 def plan_forwards(
@@ -132,15 +146,36 @@ def plan_forwards(
     running = {each.address: each for each in neighbors if each.port}
 
     for address in sorted(running.keys() | remembered.keys()):
-        neighbor = running.get(address)
-        if neighbor is None:
-            place, owner = remembered[address]
-            yield _for_vacant(address, place, owner, by_service[owner.service, place], services)
-        elif forward := _for_running(neighbor, by_service[neighbor.service, neighbor.place], services):
-            yield forward
-        elif address in remembered:
-            place, owner = remembered[address]
-            yield Forward(address, place, replace(owner, is_replaced=True))
+        forward = _forward_at(address, running.get(address), remembered, by_service, services)
+        if forward is None:
+            continue
+        if address in remembered:
+            forward = replace(forward, owner=forward.owner.after(remembered[address][1]))
+        yield replace(forward, members=_members(forward, running.values())) if forward.ports else forward
+
+
+def _forward_at(
+    address: str,
+    neighbor: Neighbor | None,
+    remembered: Mapping[str, tuple[Place, Owner]],
+    by_service: Mapping[tuple[Names | None, Place], list[Neighbor]],
+    services: Mapping[Names, Balanced],
+) -> Forward | None:
+    if neighbor is None:
+        place, owner = remembered[address]
+        return _for_vacant(address, place, owner, services)
+    if forward := _for_running(neighbor, by_service[neighbor.service, neighbor.place], services):
+        return forward
+    if address not in remembered:
+        return None
+    place, owner = remembered[address]
+    return Forward(address, place, replace(owner, is_replaced=True))
+
+
+def _members(forward: Forward, running: Iterable[Neighbor]) -> tuple[str, ...]:
+    service = forward.owner.service
+    in_project = (each for each in running if each.place == forward.place and each.project == service[0])
+    return _addresses(each for each in in_project if each.service != service)
 
 
 def _for_running(neighbor: Neighbor, group: list[Neighbor], services: Mapping[Names, Balanced]) -> Forward | None:
@@ -167,14 +202,12 @@ def _for_running(neighbor: Neighbor, group: list[Neighbor], services: Mapping[Na
     )
 
 
-def _for_vacant(
-    address: str, place: Place, owner: Owner, group: list[Neighbor], services: Mapping[Names, Balanced]
-) -> Forward:
+def _for_vacant(address: str, place: Place, owner: Owner, services: Mapping[Names, Balanced]) -> Forward:
     balanced = services.get(owner.service)
     if owner.is_replaced or balanced is None:
         return Forward(address, place, owner)
     owner = replace(owner, service_address=balanced.address)
-    return Forward(address, place, owner, _served_elsewhere(balanced, ()), siblings=_addresses(group))
+    return Forward(address, place, owner, _served_elsewhere(balanced, ()))
 
 
 def _stands_for_service(neighbor: Neighbor, group: Iterable[Neighbor]) -> bool:

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import itertools
 import logging
+import math
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -39,12 +40,14 @@ class BootFence(msgspec.Struct, frozen=True):
         subnets: those that have one of several copies of a service.
         precautions: those that have the only known copy of a service in a shared project.
         owners: for the next process of this boot, by bridge address.
+        engines: those that have a network with any rules.
     """
 
     subnets: dict[str, tuple[str, ...]] = {}
     boot: str = ""
     precautions: dict[str, tuple[str, ...]] = {}
     owners: dict[str, Owner] = {}
+    engines: tuple[str, ...] = ()
 
 
 def close_after_boot(directory: Path, boot: str, *, with_precautions: bool = True) -> None:
@@ -60,7 +63,7 @@ def close_after_boot(directory: Path, boot: str, *, with_precautions: bool = Tru
 
 
 class Fences:
-    """The fence of this host. Run :meth:`attend` and ``saved`` as tasks.
+    """The fence of this host. Run :meth:`approve` and ``saved`` as tasks.
 
     Attributes:
         is_current: the last :meth:`update` knew all containers, and the kernel has their fence.
@@ -71,6 +74,8 @@ class Fences:
         self.is_current = False
         self._boot = boot
         self._owners = self.saved.value.owners if self.saved.value.boot == boot else {}
+        self._installed_owners = self._owners
+        self._attended_s = -math.inf
         self._inputs: object = None
         self._wanted = Fence()
         self._installed: Fence | None = None
@@ -95,10 +100,9 @@ class Fences:
         self.is_current = False
         listed = {engine.inventory.engine.url: engine.all_containers() for engine in engines if engine.is_complete}
         unlisted = {engine.inventory.engine.url for engine in engines} - listed.keys()
-        if not unlisted.isdisjoint([*self.saved.value.subnets, *self.saved.value.precautions]):
+        saved = self.saved.value
+        if not unlisted.isdisjoint([*saved.subnets, *saved.precautions, *saved.engines]):
             return  # the installed fence is all that is known about that engine
-        if unlisted and self._owners and self._installed is None:
-            return  # their addresses would look vacant
 
         containers = list(itertools.chain.from_iterable(listed.values()))
         services = {shared_service(each.container.labels, roles) for each in containers}
@@ -108,38 +112,53 @@ class Fences:
             self._inputs = (listed, roles, state, offer)
             self._wanted = plan_fence(containers, roles, state, offer, self._owners)
             self._owners = self._wanted.owners
-            self._save(listed, roles, state)
+            self._save(listed, roles, state, _with_rules(engines, self._wanted))
 
         try:
-            is_flushed = bool(self._wanted) and not nftables.has_fence()
-            if self._wanted != self._installed or is_flushed:
-                await asyncio.to_thread(control.set_fence, self._wanted)
-                self._has_changed.set()
+            await self._install()
+            # A process that hears of no new container must not keep that from getting calls.
+            if all(each.inventory.is_connected for each in _with_rules(engines, self._wanted)):
+                await self._attend()
         except OSError as error:  # the other rules must not fail with it
             self._installed, self._error = None, str(error)
         else:
-            self._installed, self._error = self._wanted, ""
+            self._error = ""
             self.is_current = not unlisted
 
-    async def attend(self) -> None:
-        """Do what the kernel needs from a running process, until canceled."""
-        attended_s = time.monotonic()
+    async def _install(self) -> None:
+        wanted = self._wanted
+        is_flushed = bool(wanted) and not nftables.can_forward()
+        if is_flushed:
+            self._attended_s = -math.inf
+        if wanted != self._installed or is_flushed:
+            await asyncio.to_thread(control.set_fence, wanted, wanted.moved_since(self._installed_owners))
+            self._installed, self._installed_owners = wanted, wanted.owners
+            self._has_changed.set()
+
+    async def _attend(self) -> None:
+        now_s = time.monotonic()
+        if self._wanted and now_s - self._attended_s >= ATTEND_INTERVAL_S:
+            await asyncio.to_thread(control.attend_fence)
+            self._attended_s = now_s
+
+    async def approve(self) -> None:
+        """Let the calls to vacant addresses pass, until canceled. The kernel sends no event for them."""
         while True:
             self._has_changed.clear()
             fence = self._installed or Fence()
-            if any(each.is_vacant for each in fence.forwards):
-                pause_s: float | None = APPROVAL_INTERVAL_S
+            has_vacancy = any(each.is_vacant for each in fence.forwards)
+            if has_vacancy:
                 with contextlib.suppress(OSError):  # the callers repeat their packets
                     await asyncio.to_thread(control.approve_waiting_flows, fence)
-            else:
-                pause_s = ATTEND_INTERVAL_S if fence.needs_attendance else None
-            if fence.needs_attendance and time.monotonic() - attended_s >= ATTEND_INTERVAL_S:
-                attended_s = time.monotonic()
-                with contextlib.suppress(OSError):  # `update` restores the tables, or reports why it cannot
-                    await asyncio.to_thread(control.attend_fence)
-            await wait_for_event(self._has_changed, pause_s)
+            await wait_for_event(self._has_changed, APPROVAL_INTERVAL_S if has_vacancy else None)
 
-    def _save(self, listed: Mapping[str, Sequence[Inspected]], roles: HostRoles, state: HostState) -> None:
+    def _save(
+        self,
+        listed: Mapping[str, Sequence[Inspected]],
+        roles: HostRoles,
+        state: HostState,
+        engines: Sequence[LocalEngine],
+    ) -> None:
         def subnets_where(test: Callable[[Mapping[str, str]], bool]) -> dict[str, tuple[str, ...]]:
             found = {}
             for url, containers in listed.items():
@@ -148,8 +167,9 @@ class Fences:
             return found
 
         subnets, precautions = subnets_where(roles.is_copy), subnets_where(roles.may_get_copy)
-        is_needed = subnets or precautions or self._owners
-        self.saved.set(BootFence(subnets, self._boot, precautions, self._owners) if is_needed else BootFence())
+        urls = tuple(each.inventory.engine.url for each in engines)
+        is_needed = subnets or precautions or self._wanted
+        self.saved.set(BootFence(subnets, self._boot, precautions, self._owners, urls) if is_needed else BootFence())
 
     def conditions(self) -> Iterator[Condition]:
         """Yield what keeps the fence from its job."""
@@ -162,3 +182,9 @@ class Fences:
             what = f"cannot keep calls from the inactive copies of services: {self._error}"
             remedy = "stop the copies that `discovery project list` shows, or use a kernel with nftables for bridges"
             yield Condition(CONDITION, what, resources.remedy_for(self._error, remedy))
+
+
+def _with_rules(engines: Sequence[LocalEngine], fence: Fence) -> list[LocalEngine]:
+    """Return the engines that have a network with rules."""
+    covered = {*fence.subnets, *fence.shared_subnets}
+    return [each for each in engines if any(covered.intersection(found.subnets) for found in each.networks.values())]

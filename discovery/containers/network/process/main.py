@@ -130,7 +130,7 @@ class Overlay:
         tasks.spawn("main", self._membership.saved.run(durable=True))
         tasks.spawn("main", self._roles.run())
         tasks.spawn("main", self._roles.saved.run(durable=True))
-        tasks.spawn("main", self._fences.attend())
+        tasks.spawn("main", self._fences.approve())
         tasks.spawn("main", self._fences.saved.run(durable=True))
         tasks.spawn("main", self._report.run())
         tasks.spawn("main", self._stand_in.run())

@@ -41,6 +41,9 @@ def state_of(*containers):
     return HostState((BRIDGE, *ports))
 
 
+CALLER = container("app.shop", 9)
+
+
 def plan(*containers, slots=None, before=Fence(), unmapped=(), is_last_resort=False):  # noqa: B008
     slots = {ANY_PORT: (REMOTE,)} if slots is None else slots
     services = {names: Balanced(address, slots, is_last_resort) for names, address in ADDRESSES.items()}
@@ -116,9 +119,9 @@ def test_container_that_has_lost_its_port_leaves_a_vacant_address():
     web = container("web.shop")
     offer = Offer({("shop", "web"): Balanced("10.210.255.1", {ANY_PORT: (REMOTE,)})})
 
-    stopping = plan_fence([web], ROLES, state_of(), offer, plan(web).owners)
+    stopping = plan_fence([web, CALLER], ROLES, state_of(CALLER), offer, plan(web).owners)
 
-    assert stopping.still_vacant(state_of()) == {LOCAL}
+    assert stopping.still_vacant(state_of(CALLER)) == {LOCAL}
 
 
 def test_owner_is_forgotten_with_its_network():
@@ -128,7 +131,7 @@ def test_owner_is_forgotten_with_its_network():
 @pytest.mark.parametrize("seed", range(20))
 def test_address_leads_only_to_the_service_of_its_last_owner(seed):
     chance = random.Random(seed)
-    running, last_owner, fence = {}, {}, Fence()
+    running, last_owner, fence = {9: CALLER}, {}, Fence()
     for _ in range(40):
         position = chance.randrange(2, 5)
         if running.pop(position, None) is None:

@@ -115,7 +115,7 @@ class FakeKernel:
             self.dropped_calls += self.new_drops.pop()
         return self.needs_repair
 
-    def set_fence(self, fence):
+    def set_fence(self, fence, moved=None):
         self.fence = fence
 
     def table_conditions(self):
@@ -240,7 +240,7 @@ async def running(host):
 
 @pytest.mark.parametrize("obstacle", ["", "fence", "service addresses", "taken service"])
 async def test_milestone_is_reported_only_with_all_its_rules(running, monkeypatch, obstacle):
-    def refuse(fence):
+    def refuse(fence, moved):
         raise OSError("cannot run nft")
 
     roles, milestone = running.overlay._roles.saved, Milestone("", 7)
