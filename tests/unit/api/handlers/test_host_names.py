@@ -59,7 +59,7 @@ async def test_prometheus_gets_the_host_name(client, registry):
     assert [group["targets"] for group in targets] == [["db.example:80"], ["10.0.0.1:80"]]
 
 
-async def test_feed_has_check_secrets_for_the_edges_that_run_the_checks(client, registry):
+async def test_feed_of_an_old_edge_lacks_the_secrets_of_a_check_that_no_edge_runs(client, registry):
     headers = {edge_frames.LEVEL_HEADER: str(feature_levels.FLOOR)}
     await registry.write(Put("consul/check/web/a/http", b'{"definition":{"header":{"X-Key":["secret"]}}}'))
     state = edge_frames.unpack([(await client.request("GET", "/api/v1/feed", headers=headers)).body])
@@ -68,4 +68,4 @@ async def test_feed_has_check_secrets_for_the_edges_that_run_the_checks(client, 
         while b"}}" not in changes:
             changes += await response.content.readany()
     values = [state.key("consul/check/web/a/http").value, state.changes_since(0)[0].changes[0].record.value, changes]
-    assert [b"secret" in value for value in values] == [True] * 3
+    assert [b"secret" in value for value in values] == [False] * 3

@@ -9,6 +9,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from discovery.api.handlers import promotion
 from discovery.base import feature_levels, limits
 from discovery.base.command import Deregister, Put, Revoke, SetService, Stage, Switch
 from discovery.base.model import Instance, Service
@@ -392,6 +393,17 @@ async def rebuild_after_a_promotion(site):
     return "PUT", "/api/v1/agents/h2/roles", body
 
 
+@pytest.fixture
+def without_reports(monkeypatch):
+    """After a rebuild, every promotion takes two steps. This registry gets no reports of hosts, and needs none."""
+
+    async def reports(call):
+        while True:
+            yield {}, 0.0
+
+    monkeypatch.setattr(promotion, "_reports", reports)
+
+
 async def test_change_of_another_setting_after_a_rebuild_forgets_no_promotion(two_databases):
     put_back = await rebuild_after_a_promotion(two_databases)
     await two_databases.text("service", "set", "db.shop", "--dns-ttl", "7s")
@@ -412,7 +424,7 @@ async def test_host_that_asks_first_after_a_rebuild_does_not_keep_a_promoted_ser
     assert served(shop) == ["h2"]
 
 
-async def test_promotion_after_a_rebuild_counts_more_than_what_a_host_remembers(two_databases):
+async def test_promotion_after_a_rebuild_counts_more_than_what_a_host_remembers(two_databases, without_reports):
     put_back = await rebuild_after_a_promotion(two_databases)
     for name in ("h2", "h1"):
         await two_databases.text("service", "promote", "db.shop", "--host", name, "--force")
@@ -534,7 +546,7 @@ async def test_takeover_and_a_lost_promotion_of_another_host_are_a_dispute(two_d
     assert state(two_databases).roles("h1").active_hosts["shop/db"] == "h1|h2"
 
 
-async def test_takeover_from_before_a_backup_disputes_no_later_promotion(two_databases):
+async def test_takeover_from_before_a_backup_disputes_no_later_promotion(two_databases, without_reports):
     await rebuild_after_a_promotion(two_databases)
     await report_takeover(two_databases, "h1")
     put_back = await rebuild_after_a_promotion(two_databases)
