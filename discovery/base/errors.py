@@ -5,9 +5,12 @@ The state machine's ``apply`` never raises. It returns a :class:`discovery.base.
 after a :class:`ServerError` it may retry.
 """
 
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Final
 
 import msgspec
+
+EXTERNAL_ADDRESS_RULE: Final = "is required at the external URL, because a load balancer may hide the client's address"
+"""The rule of a :class:`FieldError` that commands recognize. They then state their address."""
 
 
 class FieldError(msgspec.Struct, frozen=True):

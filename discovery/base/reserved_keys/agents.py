@@ -12,7 +12,7 @@ import msgspec
 
 from discovery.base import feature_levels
 from discovery.base.access.acl import AccessTarget
-from discovery.base.errors import FieldError
+from discovery.base.errors import EXTERNAL_ADDRESS_RULE, FieldError
 from discovery.base.model import KeyRecord, is_label
 from discovery.base.reserved_keys import catalog_names, core_keys
 from discovery.base.traffic.hosts import HostNetwork
@@ -205,7 +205,7 @@ class Caller(msgspec.Struct, frozen=True):
         if not self.is_hidden:
             return ""
         if self.proxy_fault is None:
-            return "is required at the external URL, because a load balancer may hide the client's address"
+            return EXTERNAL_ADDRESS_RULE
         cause = f"the proxy at {self.address} hides the client's address"
         return f"is required, because {cause}; state the address, or {PROXY_REMEDIES[self.proxy_fault]}"
 

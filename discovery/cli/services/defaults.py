@@ -1,22 +1,27 @@
 """The ID and the address of an instance that is registered without ``--id`` or ``--address``.
 
 The ID is chosen so that it never replaces another instance unnoticed. The server chooses the address: the one that its
-agent advertises for a client on the same host, and otherwise the one that the request came from.
+agent advertises for a client on the same host, and otherwise the one that the request came from. At the external URL,
+which hides that, the command states the one from which it reaches the URL.
 """
 
 import contextlib
+import json
 import re
 import socket
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from http import HTTPStatus
 from typing import Any
+from urllib.parse import urlsplit
 
 import msgspec
 
 from discovery.api.schema.responses.instances import InstanceView
+from discovery.api.schema.responses.problems import ProblemView
 from discovery.base import limits
-from discovery.base.system.host import has_address
+from discovery.base.errors import EXTERNAL_ADDRESS_RULE
+from discovery.base.system.host import has_address, source_address
 from discovery.base.validation import address_rules
 from discovery.cli.common import decoding, output
 from discovery.client.http import Body, Client, Response, Unreachable, with_query
@@ -104,8 +109,22 @@ def _endpoint(view: InstanceView) -> str:
     return f"{output.addresses(view)} {output.ports(view.ports)}".strip()
 
 
+def demanded_address(response: Response) -> str | None:
+    """Return this host's address if a node at the external URL has refused a registration for lack of one."""
+    if response.status != HTTPStatus.BAD_REQUEST:
+        return None
+    try:
+        problem = msgspec.json.decode(response.body, type=ProblemView)
+    except ValueError:
+        return None
+    if not any(fault.rule == EXTERNAL_ADDRESS_RULE for fault in problem.errors or ()):
+        return None
+    url = urlsplit(response.server)
+    return source_address(url.hostname or "", url.port or 443)
+
+
 class RegisteringClient(Client):
-    """A client that remembers the registered address."""
+    """A client that states its address if the server demands that, and remembers the registered address."""
 
     address: str = ""
     """The first address of the last successful registration, or empty."""
@@ -117,6 +136,9 @@ class RegisteringClient(Client):
         response = super().send(method, path, body, headers, **options)
         if method != "PUT" or not isinstance(body, bytes):
             return response
+        if address := demanded_address(response):
+            body = json.dumps(json.loads(body) | {"addresses": [address]}).encode()
+            response = super().send(method, path, body, headers, **options)
         with contextlib.suppress(ValueError, LookupError):
             self.address = msgspec.json.decode(response.body, type=InstanceView).addresses[0]
         return response

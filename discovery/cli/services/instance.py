@@ -152,7 +152,10 @@ def register(
         choice = defaults.choose_id(client, target, instance_id, fields["addresses"], fields["ports"], attempt > 0)
         # The condition keeps two concurrent commands from choosing the same id for different addresses.
         guard = {} if choice.revision is None or if_revision is not None else {"if_revision": choice.revision}
-        response = client.write("PUT", http.with_query(target.path("instances", choice.id), query | guard), content)
+        path = http.with_query(target.path("instances", choice.id), query | guard)
+        response = client.write("PUT", path, content)
+        if address := defaults.demanded_address(response):
+            response = client.write("PUT", path, content | {"addresses": [address]})
         if not guard or response.status != HTTPStatus.PRECONDITION_FAILED:
             break
     instance = decoding.decode(output.require_success(response), InstanceView)
