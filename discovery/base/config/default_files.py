@@ -85,20 +85,22 @@ def check_data_dir(file: Path | None, environ: Mapping[str, str]) -> None:
     if state_directory(environ):
         return
     directories = own(environ)
+    is_empty = not _has_entries(Path(data_dir(environ)))
     if os.path.lexists(FORMER_DATA_DIR):
-        if file is None and (other := _registry_in(directories)):
+        if (file is None or is_empty) and (other := _registry_in(directories)):
             former = FORMER_DATA_DIR.absolute()
             remedy = "Choose one with --data-dir or --config, or move the other aside"
             raise ConfigError(f"this host has two registries: {former} and {other}. {remedy}")
     elif os.path.lexists(directories.config):
-        if file is None or file.resolve() != directories.config.resolve():
-            # With another file, that registry might run without its tokens and certificates.
-            what = f"{file} does not set data_dir, and the default belongs to {directories.config}"
-            raise ConfigError(f"{what}. {_SEPARATE}")
-    elif file is None and not _has_entries(directories.data_dir):
-        for user, theirs in _of_other_users(environ):
-            if theirs != directories and (other := _registry_in(theirs)):
-                raise ConfigError(f"this host already has a registry: {other}. Start it as {user}. {_SEPARATE}")
+        if file is not None and file.resolve() == directories.config.resolve():
+            return
+        # With another file, that registry might run without its tokens and certificates.
+        what = f"{file} does not set data_dir, and the default belongs to {directories.config}"
+        raise ConfigError(f"{what}. {_SEPARATE}")
+
+    for user, theirs in _of_other_users(environ):
+        if is_empty and theirs != directories and (other := _registry_in(theirs)):
+            raise ConfigError(f"this host already has a registry: {other}. Start it as {user}. {_SEPARATE}")
 
 
 def check_owner(directory: Path) -> None:

@@ -114,6 +114,35 @@ def test_user_without_sudo_starts_no_empty_registry_beside_that_of_root(host, mo
         start()
 
 
+def test_file_without_a_data_directory_starts_no_empty_registry_beside_that_of_root(host, monkeypatch):
+    write(host / "lib/identity.json")  # as under the unit, which provides the directory
+    file = write(host / "etc/discovery.toml", 'id = "n2"\n')
+    monkeypatch.setattr(os, "geteuid", lambda: 1000)
+    with pytest.raises(ConfigError, match="Start it as root"):
+        start(file=file)
+
+
+def test_empty_former_directory_does_not_hide_the_data_of_a_named_file(host):
+    write(host / "lib/identity.json")
+    (host / "cwd/discovery-data").mkdir()
+    with pytest.raises(ConfigError, match="two registries"):
+        start(file=write(host / "own.toml"))
+
+
+def test_empty_former_directory_does_not_hide_the_registry_of_root(host, monkeypatch):
+    init(host)
+    (host / "cwd/discovery-data").mkdir()
+    monkeypatch.setattr(os, "geteuid", lambda: 1000)
+    with pytest.raises(ConfigError, match="Start it as root"):
+        start()
+
+
+def test_named_file_keeps_the_data_of_an_earlier_release_beside_another_registry(host):
+    init(host)
+    write(host / "cwd/discovery-data/identity.json")
+    assert start(file=write(host / "own.toml")).data_dir == f"{host}/cwd/discovery-data"
+
+
 def test_sudo_starts_no_empty_registry_beside_that_of_the_user(host, monkeypatch):
     write(host / "ada/.config/discovery/discovery.toml")
     monkeypatch.setattr(os.path, "expanduser", lambda path: path.replace("~ada", f"{host}/ada"))
