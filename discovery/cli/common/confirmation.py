@@ -34,8 +34,13 @@ def ask(effects: Sequence[str], action: str, is_confirmed: bool = False, *, refu
         output.note(line)
     if is_confirmed:
         return
-    progress.stop()
+    if not answer(f"{action[0].upper()}{action[1:]}?", default=False):
+        output.fail("not confirmed, so nothing has changed")
+
+
+def answer(question: str, default: bool | None = None) -> bool | None:
+    """Ask at the terminal. Return ``None`` after Ctrl-C or Ctrl-D."""
+    progress.stop()  # its line would overwrite the question
     with contextlib.suppress(click.Abort):
-        if click.confirm(printable(f"{action[0].upper()}{action[1:]}?"), err=True):
-            return
-    output.fail("not confirmed, so nothing has changed")
+        return click.confirm(printable(question), default=default, err=True)
+    return None

@@ -4,12 +4,10 @@ import asyncio
 import contextlib
 import dataclasses
 import os
-import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
-import click
 import msgspec
 
 from discovery.api.schema.responses.agents import Agents
@@ -93,12 +91,14 @@ def follows_from_containers(wanted: OverlayOptions, engines: Sequence[str], addr
         return True
 
     message = f"cannot tell whether the engine runs as root on this host ({'; '.join(doubts)})"
-    if not wanted.is_confirmed and sys.stdin is not None and sys.stdin.isatty():
+    otherwise = "To only register its containers, add --no-container-network"
+    if not any(place.is_local for place in places.values()):  # the container process would give them no rules
+        raise SetupError(message, f"nothing has changed. If it does, correct that and repeat the command. {otherwise}")
+    if confirmation.has_terminal() and not wanted.is_confirmed:
         output.note(f"{message}. Only then can its containers have the container network.")
-        with contextlib.suppress(click.Abort):
-            return click.confirm("Does it?", default=None, err=True)
-    hint = "nothing has changed. If it does, add --container-network. To only register its containers, add "
-    raise SetupError(message, f"{hint}--no-container-network")
+        if (is_local := confirmation.answer("Does it?")) is not None:
+            return is_local
+    raise SetupError(message, f"nothing has changed. If it does, add --container-network. {otherwise}")
 
 
 def check(wanted: OverlayOptions, address: str, is_new_host: bool = False) -> None:

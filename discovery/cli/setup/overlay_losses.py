@@ -11,6 +11,9 @@ from discovery.client.service_names import Service
 
 LISTED_MAX: Final = 20
 _GENERAL: Final = "Calls between this host and containers on other hosts will fail, unless they use published ports."
+_LATER_CONTAINERS: Final = (
+    "Containers that start later on the networks of those copies will get no calls from their neighbors."
+)
 UNKNOWN: Final = [_GENERAL, "The cluster does not answer, so the affected services and their callers are unknown."]
 FENCE_STAYS: Final = (
     "the rules that keep calls from inactive copies stay, but nothing updates them: a container that starts later "
@@ -45,6 +48,7 @@ def describe(host: str, services: Iterable[Service], projects: ProjectList, call
         lines.append(f"  called from {host}: {brief(map(str, called), LISTED_MAX)}")
     if inactive:
         lines.append(f"  inactive: {brief(inactive, LISTED_MAX)} (fenced only until the next reboot)")
+        lines.append(_LATER_CONTAINERS)
     if calls is None or calls.silent_hosts:
         lines.append("Some hosts did not name their callers; see `discovery calls`.")
     return lines

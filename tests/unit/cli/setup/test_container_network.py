@@ -1,9 +1,10 @@
 """The options ``--container-network`` and ``--environment``, and what adopting them lists."""
 
+import io
 import os
 import sys
-from types import SimpleNamespace
 
+import click
 import pytest
 
 from discovery.base.access.join_token import JoinToken
@@ -18,12 +19,14 @@ from discovery.cli.setup.layout import Layout
 from discovery.cli.setup.overlay import OverlayOptions
 from discovery.containers.model.selection import Sources
 from discovery.containers.network.model import engine_place
+from discovery.containers.network.model.host import HostState
 from harness.cluster.cli import run_cli
 from harness.containers.samples import container
 
 RANGE = "10.210.0.0/16"
 PUBLIC = "198.51.100.1"
 PROXY = "tcp://127.0.0.1:2375"
+NAMED_PROXY = "tcp://proxy:2375"
 PLAIN = Sources(compose=True)
 PRIVATE = Sources(compose=True, private_projects=True)
 STAGING = Sources(compose=True, private_projects=True, environment="staging")
@@ -111,6 +114,7 @@ def test_overlay_alone_is_refused_with_the_command_that_adopts_the_network(tmp_p
 def engine(tmp_path, monkeypatch):
     """The URL of an engine that runs as root, for a command that runs as root."""
     places = {"unix:///docker.sock": engine_place.LOCAL, PROXY: engine_place.Place(True, "it lists no bridge")}
+    places[NAMED_PROXY] = engine_place.judge(NAMED_PROXY, None, (), HostState(), is_podman=False)
     monkeypatch.setattr(overlay.engine_survey, "place", lambda url: places.get(url, engine_place.ELSEWHERE))
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     monkeypatch.setattr(overlay.control, "missing_program", lambda: None)
@@ -152,9 +156,17 @@ def test_host_without_nftables_only_tracks_unless_it_asks_for_the_network(tmp_pa
     assert steps._for_address(settings(tmp_path, container_network=True), "10.0.0.1").overlay
 
 
-@pytest.mark.parametrize(("is_terminal", "yes"), [(False, False), (True, True)])
-def test_doubt_that_nobody_can_settle_stops_with_both_options(tmp_path, engine, monkeypatch, is_terminal, yes):
-    monkeypatch.setattr(sys, "stdin", SimpleNamespace(isatty=lambda: is_terminal))
+def at_terminal(monkeypatch, *streams, answer=True):
+    for name in ("stdin", "stderr"):
+        stream = io.StringIO()
+        stream.isatty = lambda name=name: name in streams
+        monkeypatch.setattr(sys, name, stream)
+    monkeypatch.setattr(click, "confirm", lambda *_, **__: answer)
+
+
+@pytest.mark.parametrize(("terminals", "yes"), [((), False), (("stdin",), False), (("stdin", "stderr"), True)])
+def test_doubt_that_nobody_can_settle_stops_with_both_options(tmp_path, engine, monkeypatch, terminals, yes):
+    at_terminal(monkeypatch, *terminals)
     with pytest.raises(SetupError, match="it lists no bridge") as raised:
         steps._for_address(settings(tmp_path, containers=[PROXY], yes=yes), "10.0.0.1")
     assert "add --container-network" in raised.value.hint
@@ -163,9 +175,16 @@ def test_doubt_that_nobody_can_settle_stops_with_both_options(tmp_path, engine, 
 
 @pytest.mark.parametrize("answer", [True, False])
 def test_user_at_a_terminal_settles_a_doubt(tmp_path, engine, monkeypatch, answer):
-    monkeypatch.setattr(sys, "stdin", SimpleNamespace(isatty=lambda: True))
-    monkeypatch.setattr(overlay.click, "confirm", lambda *_, **__: answer)
+    at_terminal(monkeypatch, "stdin", "stderr", answer=answer)
     assert bool(steps._for_address(settings(tmp_path, containers=[PROXY]), "10.0.0.1").overlay) == answer
+
+
+def test_no_answer_is_offered_that_the_container_process_would_ignore(tmp_path, engine, monkeypatch):
+    at_terminal(monkeypatch, "stdin", "stderr")
+    with pytest.raises(SetupError, match="use that address") as raised:
+        steps._for_address(settings(tmp_path, containers=[NAMED_PROXY]), "10.0.0.1")
+    assert "add --container-network" not in raised.value.hint
+    assert "add --no-container-network" in raised.value.hint
 
 
 @pytest.mark.parametrize("choice", [True, False])

@@ -30,6 +30,7 @@ def test_losses_name_the_calls_that_cross_hosts():
         "  active: shop/db, called by shop/web",
         "  called from w1: shop/cache",
         "  inactive: cache.shop, q.shop (fenced only until the next reboot)",
+        "Containers that start later on the networks of those copies will get no calls from their neighbors.",
     ]
 
 
