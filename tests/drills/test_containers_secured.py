@@ -372,7 +372,7 @@ def test_repeated_commands_add_containers_and_limit_an_edge_to_its_namespaces(tm
             wait_until_everywhere(hosts, "invoice.billing", [])
         assert "discovery tokens join --edge --containers" in finding["remedy"]
 
-        n1.run("discovery members remove worker")
+        n1.run("discovery members remove worker --yes")
         eventually(lambda: "removed" in worker.machine.shell("discovery status").stderr, TIMEOUT_S, "the removal")
         assert "would not let it" in worker.machine.shell(plain_join).stderr
         rejoined = worker.machine.shell(n1.run("discovery tokens join --edge --containers"))

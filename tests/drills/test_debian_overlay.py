@@ -463,7 +463,7 @@ def test_removed_member_loses_access_until_it_joins_again(hosts):
     node, edge = hosts
     address = address_of(edge, "on-n1")
 
-    node.output("discovery members remove worker")
+    node.output("discovery members remove worker --yes")
     eventually(lambda: answer(edge, address).startswith(ERROR), TIMEOUT_S, "a failed call")
 
     edge.output(node.output("discovery tokens join --edge --containers"))

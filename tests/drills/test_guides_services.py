@@ -170,6 +170,7 @@ def test_agents_guide(host: str, tmp_path: Path) -> None:
         operator.step(join._replace(host="web2"))
         operator.step(register)
         operator.expect("discovery members", "…web2…")
+        operator.replacements["members remove"] = "members remove --yes"  # there is no terminal
         operator.follow(page, "Run an edge without `join`", "Remove an edge")
         assert "web1" not in operator.run("discovery members")
 

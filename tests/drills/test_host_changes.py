@@ -74,7 +74,7 @@ def test_removed_hosts_lose_their_tokens_and_stop_serving(tmp_path: Path) -> Non
 
         for host in (n4, w1):
             host.network.unplug(host.number)
-            assert "revoked its token" in n2.output(f"discovery members remove {host.name}")
+            assert "revoked its token" in n2.output(f"discovery members remove {host.name} --yes")
             assert lookup(host) == "10.9.0.1"
             host.network.plug(host.number)
         assert_refuses(n4, "https://127.0.0.1:8500")
@@ -200,7 +200,7 @@ def test_rebuilt_cluster_keeps_the_instances_of_clients_that_know_only_a_later_n
         assert "expired" not in new1.output("discovery events --service web")
         assert not (new1.folder / "lib/discovery/restore.snapshot").exists()
 
-        new1.output("discovery members remove w1 && discovery snapshot restore last.snapshot --force")
+        new1.output("discovery members remove w1 --yes && discovery snapshot restore last.snapshot --force")
         assert token_names(new1) == token_names(new2) == {"apps", "operator-n1", "operator-n2", "operator-n3"}
 
 

@@ -191,7 +191,7 @@ def create_cluster(nodes, edges, release):
 
 
 def retire(host, node):
-    node.output(f"discovery members remove {host.name}")
+    node.output(f"discovery members remove {host.name} --yes")
     host.power_off()
 
 

@@ -43,7 +43,7 @@ def staging(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, list[str]]:
     with secured_cluster(folder) as cluster:
         secrets = [fill(cluster, "10.9.9.9", "staging"), create_token("staging-admin", "operate")]
         cluster.join()
-        run_cli("members", "remove", "e1")
+        run_cli("members", "remove", "e1", "--yes")
         cluster.join(id="staging-edge")
         assert cluster.node.request("PUT", "/v1/agent/service/register", {"Name": "mock"}).status == 200
         run_cli("maintenance", "on", "db", "0")

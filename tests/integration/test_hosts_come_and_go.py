@@ -56,7 +56,7 @@ def test_next_machine_of_a_removed_name_gets_traffic(secured: SecuredCluster, ma
         run_cli("maintenance", "on", "--host", host)
     old.terminate()
 
-    run_cli("members", "remove", "ip-11")
+    run_cli("members", "remove", "--yes", "ip-11")
 
     assert held_hosts(secured) == []
     assert not resolves(secured, "dead")
@@ -65,7 +65,9 @@ def test_next_machine_of_a_removed_name_gets_traffic(secured: SecuredCluster, ma
     assert resolves(secured, "next")
     secured.node.register("hostless", "h-0", "127.0.0.11", host="", ttl=300)
     assert resolves(secured, "hostless")
-    run_cli("members", "remove", "ip-11")
+    assert "default/next" in run_cli("members", "remove", "ip-11", code=1).stderr
+    assert resolves(secured, "next")
+    run_cli("members", "remove", "--yes", "ip-11")
     fresh.close()
 
 
@@ -99,7 +101,7 @@ def test_ephemeral_edge_leaves_only_when_it_stops_and_stays_out_once_removed(sec
     assert findings_about("worker") == []
     assert "worker" not in [each["service"] for each in secured.node.request("GET", "outages").json()["services"]]
 
-    run_cli("members", "remove", "spot")
+    run_cli("members", "remove", "--yes", "spot")
     edge.start()
     eventually(lambda: "this edge was removed from the cluster" in edge.log())
     assert "spot" not in agents(secured)
@@ -118,7 +120,7 @@ def test_next_machine_takes_the_name_of_an_ephemeral_edge_that_has_left(secured:
     original.start()
     eventually(lambda: "cannot register as an agent: invalid token: another host has joined" in original.log())
     assert "--token-file" not in original.log()
-    run_cli("members", "remove", "reused")
+    run_cli("members", "remove", "--yes", "reused")
     for edge in (original, fresh):
         edge.close()
 
@@ -153,7 +155,7 @@ def test_edge_that_has_lost_its_name_joins_with_another(secured: SecuredCluster,
     add_consul_service(secured, edge, "renamed")
     assert resolves(secured, "renamed")
     for name, host in (("found", edge), ("lost", successor)):
-        run_cli("members", "remove", name)
+        run_cli("members", "remove", "--yes", name)
         host.close()
 
 
@@ -173,7 +175,7 @@ def test_edge_leaves_through_the_consul_api(secured: SecuredCluster, machine: Pa
     assert "--replace" in result.stderr
     edge.restart()
     eventually(lambda: resolves(secured, "left"))
-    run_cli("members", "remove", "leaver")
+    run_cli("members", "remove", "--yes", "leaver")
     edge.close()
 
 

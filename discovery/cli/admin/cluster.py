@@ -12,14 +12,16 @@ from discovery.api.schema.responses.agents import Agents, AgentView
 from discovery.api.schema.responses.cluster import Cluster, Member
 from discovery.base.access import host_tokens
 from discovery.base.reserved_keys.agents import HEARTBEAT_S
-from discovery.base.text import printable
-from discovery.cli.common import cluster_status, decoding, options, output
+from discovery.base.text import brief, printable
+from discovery.cli.common import cluster_status, confirmation, decoding, options, output
 from discovery.cli.common.command import Command, Group
 from discovery.cli.common.progress import Progress
 from discovery.client.http import API, Client, Response, path
+lazy from discovery.api.schema.responses.instances import Instances
 lazy from discovery.base.reserved_keys.overlay_blocks import OverlayHosts
 
 PATH: Final = API + "cluster"
+LISTED_MAX: Final = 20  # services, before a question
 POLL_INTERVAL_S: Final = 0.2
 SILENCE_MS_MAX: Final = 2 * HEARTBEAT_S * 1000
 REMAINS: Final = {
@@ -107,16 +109,20 @@ def _is_voter(response: Response, id: str) -> bool:
 
 @members.command()
 @click.argument("id")
+@options.yes
 @options.client
-def remove(id: str, as_json: bool, client: Client) -> None:
+def remove(id: str, yes: bool, as_json: bool, client: Client) -> None:
     """Remove a node or an edge, and revoke its token.
 
     The host stops serving DNS and the API. If it is the leader, it transfers leadership first. An edge is removed
-    together with the services of its host; one that was not set up with `discovery join` must have failed.
+    together with the services of its host; one that was not set up with `discovery join` must have failed. For an
+    edge that is alive, the command lists those services and asks.
     """
     response = client.write("DELETE", path("cluster", "members", id))
     role = "node"
     if response.status == HTTPStatus.NOT_FOUND:
+        if not yes:
+            _confirm_running_edge(id.lower(), client)
         edge = client.write("DELETE", path("agents", id))
         if edge.status != HTTPStatus.NOT_FOUND:
             response = edge
@@ -134,6 +140,21 @@ def remove(id: str, as_json: bool, client: Client) -> None:
     if revoked or role == "edge" or response.server.startswith("https:"):
         click.echo(RESOLVER_REMAINS)
         click.echo(REMAINS[role, bool(revoked)])
+
+
+def _confirm_running_edge(name: str, client: Client) -> None:
+    """Ask if an edge is alive. It may be a mistyped neighbor of the failed one, and only a new join brings it back."""
+    listing = decoding.read(client, path("agents"), Agents)
+    if not any(agent.name.lower() == name and agent.status == "alive" for agent in listing.agents):
+        return
+    pages = decoding.pages(lambda after: decoding.read(client, path("instances"), Instances, host=name, after=after))
+    services = sorted({f"{each.namespace}/{each.service}" for page in pages for each in page.instances})
+    client.close()  # a firewall may drop the idle connection while the user decides
+
+    effects = [f"The edge {name} is alive. It will stop serving DNS and the API until it joins again."]
+    if services:
+        effects.append(f"Its host has instances of {brief(services, LISTED_MAX)}.")
+    confirmation.ask(effects, f"remove {name}")
 
 
 @members.command()

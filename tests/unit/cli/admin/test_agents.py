@@ -4,12 +4,14 @@ import json
 
 import pytest
 
+from discovery.api.schema.responses.instances import Instances, InstanceView
 from discovery.base.access import host_tokens
 from discovery.base.traffic.hosts import HostNetwork
 from discovery.base.traffic.projects import ContainerService
 from discovery.cli.explain.cluster.diagnosis import diagnose
 from discovery.cli.explain.cluster.facts import ClusterFacts, NodeReport
 from harness.api import cluster_views as views
+from harness.api.filled import filled
 
 MEMBER = views.member("n1", role="leader", applied=9)
 STATUS = views.cluster(revision=9, members=[MEMBER])
@@ -67,10 +69,24 @@ def test_members_works_if_the_agents_cannot_be_listed(cli, server):
     ],
 )
 def test_members_remove_also_removes_an_edge(cli, server, response, code, text):
-    server.respond_with((404, {"detail": "web-2 is not a member"}), response)
+    server.respond_with((404, {"detail": "web-2 is not a member"}), (200, listing(AGENTS)), response)
     result = cli("members", "remove", "web-2")
     assert (result.exit_code, server.requests[-1].path) == (code, "/api/v1/agents/web-2")
     assert text in result.output
+
+
+def test_members_remove_lists_the_services_of_a_running_edge_and_asks(cli, server):
+    instances = filled(Instances, {"instances": [filled(InstanceView, {"namespace": "shop", "service": "db"})]})
+    server.respond_with((404, {}), (200, listing(AGENTS)), (200, instances | {"next": ""}))
+    result = cli("members", "remove", "WEB-1")
+    assert result.exit_code == 1
+    assert "shop/db" in result.stderr
+    assert [request.method for request in server.requests] == ["DELETE", "GET", "GET"]
+
+
+def test_members_remove_takes_a_running_edge_with_yes(cli, server):
+    server.respond_with((404, {}), (204, b""))
+    assert "removed web-1" in cli("members", "remove", "web-1", "--yes").stdout
 
 
 def test_status_lists_edges(cli, server):
