@@ -117,6 +117,9 @@ def test_url_that_is_added_and_changed_later_reaches_edges_and_profiles(tmp_path
         set_external_url(node, new)
         eventually(lambda: new in vm.output("cat /var/lib/discovery/members.json"), WAIT_S, "the new URL")
         assert laptop.address in laptop.output(f"discovery register db --port 80 --server {old}")
+        is_listed = f"until discovery instances api | grep {laptop.address}; do sleep 0.2; done"
+        run = f"timeout {WAIT_S} discovery run api --server {old} -- sh -c '{is_listed}'"
+        assert laptop.address in laptop.output(run)
         front.output("kill $(cat 9000.pid)")
         restart(vm, join_edge)
 
