@@ -16,7 +16,7 @@ from discovery.base.text import printable
 
 BACKUP_OVERDUE_S_MAX: Final = 600.0
 STARTS_MAX: Final = 3  # starts of one child process before it is reported; an upgrade accounts for two
-OF_CLUSTER: Final = frozenset({"login_rule", "login_keys", "allow_from"})  # of the replicated state: all nodes agree
+OF_CLUSTER: Final = frozenset({"login_rule", "login_keys", "allow_from", "traefik_routes"})  # all nodes agree
 AWAITS_ROLE: Final = "awaits_role"  # a host has booted without a leader, and withholds a service that has another copy
 RENEW_REMEDY: Final = (
     "run `discovery certs renew NODE` and replace the files; no restart is needed. If the CA is expiring, create a new "

@@ -132,6 +132,8 @@ WRITTEN_RULES: Final = 17
 """The audit trail has the rules of a token as they were written, not as they are stored."""
 LINEAGE: Final = 17
 """The state and its backups hold the ancestry of their history as a table, and not only in the audit trail."""
+ROUTE_NAMES: Final = 17
+"""The state says what the names in Traefik's labels mean."""
 FLOOR: Final = 16
 """The level of the previous release. A peer below it is refused, and a leader raises the cluster to it at once."""
 LEVEL: Final = 17

@@ -184,7 +184,7 @@ def test_routes_outlast_a_restart_of_each_daemon(hosts):
 
 def test_project_uses_a_middleware_of_the_proxy_and_has_no_route_without_it(hosts):
     n1, _, worker = hosts
-    with project("docs", {"web": server(routed("docs", middlewares="shared@docker"))}) as docs:
+    with project("docs", {"web": server(routed("docs", middlewares="shared:proxy"))}) as docs:
         docs.up(n1)
         cluster_addresses(n1, "web", "docs")
         worker.output("sleep 6")

@@ -8,5 +8,6 @@
 - Syncs: :mod:`.sync_keys`. :mod:`.mirrored` describes their instances in Consul's terms.
   :mod:`.sync_tokens` has the access rules of a Kubernetes sync.
 - The overlay's blocks of addresses: :mod:`.overlay_blocks`. The openings of private projects: :mod:`.openings`.
+- The names of Traefik's routes: :mod:`.route_keys`.
 - Issuers of JWTs: :mod:`.issuer_record` and :mod:`.issuer_rules`.
 """

@@ -158,7 +158,7 @@ class Registry:
         self.backlog = Backlog(raft, self.lead, lambda: self.store)
         self._carryover = Carryover(raft, self.lead, self._tasks, lambda: self.store, self.evictions)
 
-        self.traefik = TraefikBoard(raft, lambda: self.store, self._clock)
+        self.traefik = TraefikBoard(raft, lambda: self.store, self._clock, self.waiting)
         self.agents = AgentContacts(
             raft,
             self._tasks,

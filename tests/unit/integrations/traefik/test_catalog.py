@@ -2,6 +2,7 @@
 
 import asyncio
 import gzip
+import itertools
 import logging
 from types import SimpleNamespace
 
@@ -11,10 +12,13 @@ from msgspec.structs import replace
 
 from discovery.base import feature_levels, limits
 from discovery.base.access import host_tokens
-from discovery.base.command import Deregister, MarkPorts, PortState, PutToken
+from discovery.base.command import Deregister, Evict, MarkPorts, PortState, Put, PutToken, SetService
 from discovery.base.credentials import tokens
 from discovery.base.errors import NotFound
+from discovery.base.model import Service
+from discovery.base.reserved_keys import project_keys
 from discovery.base.traffic import reach, traefik
+from discovery.base.traffic.projects import ContainerService
 from discovery.client.async_http import AsyncClient
 from discovery.cluster.feed.edge_frames import LEVEL_HEADER
 from discovery.cluster.registry import traefik_board
@@ -26,6 +30,10 @@ from discovery.containers.tracker import traefik_reporter
 from discovery.containers.tracker.reconciler import Reconciler
 from discovery.containers.tracker.tasks import TrackerTasks
 from discovery.containers.tracker.telemetry import Telemetry
+from discovery.integrations.traefik import findings
+from discovery.integrations.traefik.keeper import RouteKeeper
+from discovery.integrations.traefik.labels import Container, Translator
+from discovery.integrations.traefik.projects import Projects
 from harness.api.reads import describe
 from harness.api.server import Client, serving
 from harness.containers import samples
@@ -48,7 +56,9 @@ class Node:
         self.registry, self.anonymous, self.now_s = registry, client, 0.0
         self.handlers, self.sent = {}, []
         raft = SimpleNamespace(status=registry.status, on_request=self.handlers.__setitem__, request=self._request)
-        registry.traefik = TraefikBoard(raft, lambda: registry.store, lambda: self.now_s)
+        registry.traefik = TraefikBoard(raft, lambda: registry.store, lambda: self.now_s, registry.waiting)
+        registry.lead.now = lambda: self.now_s
+        self.keeper = RouteKeeper(registry)
         self.operator = self.holder_of(OPERATOR)
         self.traefik = self.client(*FOR_TRAEFIK)
 
@@ -68,13 +78,16 @@ class Node:
     def register(self, number, meta=None, **fields):
         mapped = {"cluster_address": f"10.210.1.{number}", "traefik": "true"}
         spec = container(f"c{number}", "h1", f"172.17.0.{number}", **(mapped if meta is None else meta))
+        ttl_ms = fields.pop("ttl_ms", None)
         spec = replace(spec, **{"namespace": "shop"} | fields)
-        self.registry.register(spec)
+        self.registry.register(spec, ttl_ms=ttl_ms)
         return traefik.Offer(spec.namespace, spec.service, spec.id, spec.id, 80, ENABLED)
 
     async def report(self, *offers, client=None):
         body = {"containers": msgspec.to_builtins(offers)}
-        return (await (client or self.operator).request("POST", traefik.PATH, body)).status
+        response = await (client or self.operator).request("POST", traefik.PATH, body)
+        await self.keeper.work()
+        return response.status
 
     async def run(self, number, labels=ENABLED, meta=None, **fields):
         assert await self.report(replace(self.register(number, meta, **fields), labels=labels)) == 204
@@ -86,6 +99,32 @@ class Node:
 
     async def addresses(self):
         return sorted(each["Address"] for each in await self.offered())
+
+    async def tags(self):
+        """Return the tags of the whole catalog, without their prefix."""
+        response = await self.traefik.request("GET", CATALOG)
+        assert response.status == 200, response.body
+        return {tag.removeprefix("traefik.") for tags in response.json.values() for tag in tags}
+
+    def findings(self):
+        projects = Projects.of(self.registry.store, self.registry.traefik.offers, self.registry.level)
+        return list(findings.find(projects, [("", "proxy")]))
+
+    def remove(self, number, service="web", namespace="shop"):
+        self.registry.apply(Deregister(namespace, service, f"c{number}"))
+
+    def expire(self, number, service="web", namespace="shop"):
+        store = self.registry.store
+        lease = store.instance(namespace, service, f"c{number}").lease
+        version = store.lease_terms()[lease].version
+        self.registry.apply(Evict(1, ((lease, version, None),), (lease,)))
+        assert store.instance(namespace, service, f"c{number}") is None
+
+    async def upgrade(self):
+        """Raise the feature level under a new leader."""
+        self.registry.level = feature_levels.LEVEL
+        self.keeper.reset()
+        await self.keeper.work()
 
 
 @pytest.fixture
@@ -101,6 +140,7 @@ async def node(registry, anonymous, monkeypatch):
         node = Node(registry, client)
         for number in (1, 2):
             await describe(node.operator, host(number, DOCKER, has_overlay=True))
+        await node.keeper.work()
         yield node
 
 
@@ -181,6 +221,9 @@ async def test_host_without_the_container_network_gets_an_error(node):
         ("tcp.routers.a.service=b@docker", "tcp.routers.a:shop.service=b:shop"),
         ("http.routers.a.service=api@internal", "http.routers.a:shop.service=api@internal"),
         ("http.routers.a.middlewares=own, x@docker,y@file", "http.routers.a:shop.middlewares=own:shop,x:proxy,y@file"),
+        ("http.routers.a.middlewares=auth:sso", "http.routers.a:shop.middlewares=auth:sso"),
+        ("http.routers.a.middlewares=auth:sso@consulcatalog", "http.routers.a:shop.middlewares=auth:sso"),
+        ("http.routers.a.service=x", "http.routers.a:shop.service=x:shop"),
         ("http.routers.a.middlewares=", "http.routers.a:shop.middlewares="),
         ("http.middlewares.a.chain.middlewares=own", "http.middlewares.a:shop.chain.middlewares=own:shop"),
         ("http.middlewares.a.errors.service=b", "http.middlewares.a:shop.errors.service=b:shop"),
@@ -191,12 +234,174 @@ async def test_host_without_the_container_network_gets_an_error(node):
 def test_names_and_references_belong_to_the_project(label, tag):
     key, _, value = f"traefik.{label}".partition("=")
     offer = traefik.Offer("shop", "web", "c", "c", 80, {key: value})
-    assert f"traefik.{tag}" in traefik.tags(offer, {"own"}, "proxy")
+    translator = Translator(Container(offer, "shop"), "proxy", {"x"})
+    middleware = traefik.Name("http", "middlewares", "a")
+    assert f"traefik.{tag}" in [*translator.route_tags(), *translator.middleware_tags(middleware)]
+
+
+@pytest.mark.parametrize("reference", ["auth:sso", "auth:staging--sso"])
+def test_label_names_a_project_of_its_own_environment(reference):
+    offer = traefik.Offer("staging--shop", "web", "c", "c", 80, {})
+    translator = Translator(Container(offer, "staging--shop", "staging"), "staging--proxy")
+    assert translator.qualified("middlewares", reference) == "auth:staging--sso"
 
 
 def test_tcp_router_gets_no_http_service():
     offer = traefik.Offer("shop", "db", "c", "c", 80, {"traefik.tcp.routers.a.rule": "HostSNI(`*`)"})
-    assert traefik.tags(offer, (), "proxy")[1:] == ["traefik.tcp.services.db-shop:shop.loadbalancer.server.port="]
+    tags = Translator(Container(offer, "shop"), "proxy").route_tags()
+    assert tags[1:] == ["traefik.tcp.services.db-shop:shop.loadbalancer.server.port="]
+
+
+# Middlewares
+
+USES_AUTH = ENABLED | {"traefik.http.routers.web.middlewares": "auth"}
+OWN_AUTH = "http.routers.web:shop.middlewares=auth:shop"
+PROXYS_AUTH = "http.routers.web:shop.middlewares=auth:proxy"
+
+
+def login(user):
+    return ENABLED | {"traefik.http.middlewares.auth.basicauth.users": user}
+
+
+async def users(node, scope="shop"):
+    prefix = f"http.middlewares.auth:{scope}.basicauth.users="
+    return {tag.removeprefix(prefix) for tag in await node.tags() if tag.startswith(prefix)}
+
+
+@pytest.mark.parametrize("order", list(itertools.permutations(range(3))))
+async def test_bare_name_means_the_own_middleware_in_any_order_of_starts_and_stops(node, order):
+    containers = [(USES_AUTH, "web", "shop"), (login("finance"), "gate", "shop"), (login("staff"), "web", "proxy")]
+    for number in order:
+        labels, service, namespace = containers[number]
+        await node.run(number + 2, labels, service=service, namespace=namespace)
+        assert PROXYS_AUTH not in await node.tags()
+    node.remove(3, "gate")
+    node.now_s += traefik_board.PRUNE_S
+    await node.report()
+    assert OWN_AUTH in await node.tags()
+    assert await users(node) == set()
+
+    [closed] = node.findings()
+    assert "web:shop, because no container defines the middleware auth:shop" in closed.what
+    assert "write auth:proxy" in closed.remedy
+
+
+@pytest.mark.parametrize("status", ["draining", "maintenance", "not_ready"])
+async def test_container_without_traffic_still_defines_its_middleware(node, status):
+    await node.run(2, login("ann"), status=status)
+    assert await users(node) == {"ann"}
+    assert await node.addresses() == []
+
+
+async def test_middleware_outlasts_an_expired_lease_until_its_host_runs_the_service_again(node):
+    await node.run(2, login("ann"), ttl_ms=10_000)
+    node.expire(2)
+    node.now_s += traefik_board.PRUNE_S
+    await node.report()
+    assert await users(node) == {"ann"}
+
+    await node.run(3)
+    node.now_s += traefik_board.PRUNE_S
+    await node.report()
+    assert await users(node) == set()
+
+
+async def test_leader_repeats_the_labels_of_an_expired_lease_to_a_restarted_node(node):
+    await node.run(2, login("ann"), ttl_ms=10_000)
+    node.expire(2)
+    node.registry.set_member("n2")
+    await node.keeper.work()
+    [(_, kind, payload)] = node.sent
+    node.registry.traefik.offers.clear()
+    node.handlers[kind]("n1", payload)
+    assert await users(node) == {"ann"}
+
+
+async def test_replica_that_registers_again_does_not_bring_back_its_older_middleware(node):
+    await node.run(2, login("old"), ttl_ms=10_000)
+    await node.run(3, login("new"), ttl_ms=10_000)
+    node.expire(2)
+    await node.run(2, login("old"))
+    assert await users(node) == {"new"}
+    node.expire(3)
+    assert await users(node) == {"new"}
+
+
+async def test_inactive_copy_defines_no_middleware(node):
+    await node.run(2, login("ann"))
+    node.registry.apply(SetService(Service("shop", "web", active_host="h1")))
+    await node.run(3, login("bob"), host="h2")
+    assert await users(node) == {"ann"}
+
+
+async def test_different_definitions_of_two_services_are_reported(node):
+    await node.run(2, login("ann"))
+    await node.run(3, login("bob"), service="gate")
+    assert await users(node) == {"ann", "bob"}  # so Traefik drops it
+    [conflict] = node.findings()
+    assert "auth:shop in different forms on gate, web" in conflict.what
+
+
+async def test_stranger_in_a_projects_namespace_defines_none_of_its_names(node):
+    node.registry.apply(Put(project_keys.PREFIX + "shop", b"{}"))
+    await node.run(2, USES_AUTH, {"cluster_address": "10.210.1.2", "project": "web.shop"})
+    await node.run(3, USES_AUTH | login("eve"), service="other")
+    assert OWN_AUTH in await node.tags()
+    assert await users(node) == set()
+    assert "http.routers.web:shop:other.middlewares=auth:shop:other" in await node.tags()
+    assert await users(node, "shop:other") == {"eve"}
+
+
+async def test_stranger_among_the_replicas_does_not_replace_their_routers(node):
+    node.registry.apply(Put(project_keys.PREFIX + "shop", b"{}"))
+    await node.run(2, USES_AUTH, {"cluster_address": "10.210.1.2", "project": "web.shop"})
+    await node.run(3, ENABLED)
+    assert await node.addresses() == ["10.210.1.2"]
+
+
+async def test_container_with_host_networking_is_a_member_if_its_host_says_so(node):
+    node.registry.apply(Put(project_keys.PREFIX + "shop", b"{}"))
+    listed = (ContainerService("shop", "web", is_in_project=True),)
+    await describe(node.operator, host(1, DOCKER, has_overlay=True, container_services=listed))
+    await node.run(2, login("ann"), {"unmapped": "host_network"}, addresses=("10.0.0.1",))
+    assert await users(node) == {"ann"}
+
+
+async def test_middleware_of_another_environment_is_not_offered(node):
+    await node.run(2, login("ann"), {"cluster_address": "10.210.1.2", "environment": "staging"})
+    assert await users(node) == set()
+
+
+async def test_bare_reference_to_the_proxy_outlasts_the_upgrade_until_the_project_defines_the_name(node):
+    node.registry.level = feature_levels.FLOOR
+    node.keeper.reset()
+    await node.run(2, USES_AUTH)
+    await node.run(3, login("staff"), namespace="proxy")
+    assert PROXYS_AUTH in await node.tags()
+
+    await node.upgrade()
+    node.remove(2)
+    await node.report()
+    await node.run(4, USES_AUTH)
+    await node.run(5, USES_AUTH, namespace="blog")
+    assert PROXYS_AUTH in await node.tags()
+    assert "http.routers.web:blog.middlewares=auth:blog" in await node.tags()
+
+    await node.run(6, login("finance"), service="gate")
+    node.remove(6, "gate")
+    await node.report()
+    assert OWN_AUTH in await node.tags()
+
+
+async def test_upgrade_waits_for_the_labels_of_all_containers(node):
+    node.registry.level = feature_levels.FLOOR
+    node.keeper.reset()
+    await node.run(3, login("staff"), namespace="proxy")
+    late = replace(node.register(2), labels=USES_AUTH)
+    await node.upgrade()
+    assert (await node.traefik.request("GET", CATALOG)).status == 500
+    await node.report(late)
+    assert PROXYS_AUTH in await node.tags()
 
 
 async def test_middleware_of_an_unhealthy_container_is_not_replaced_by_that_of_the_proxy(node):
@@ -209,7 +414,7 @@ async def test_middleware_of_an_unhealthy_container_is_not_replaced_by_that_of_t
 # Who gets and sets labels
 
 
-@pytest.mark.parametrize("path", [CATALOG, f"{HEALTH}/web.shop"])
+@pytest.mark.parametrize("path", [CATALOG, f"{HEALTH}/middlewares:shop"])
 async def test_only_a_token_that_is_meant_for_traefik_gets_labels(node, path):
     await node.run(2, WITH_HASH)
     edge = node.client(*host_tokens.EDGE_RULES, name="joined-edge-h2")
@@ -317,7 +522,8 @@ async def test_hash_leaves_a_node_in_no_other_way(node, tracker, caplog):
         patch.setattr(Store, "apply", lambda store, data, meta: commands.append(data) or apply(store, data, meta))
         tracker.add(claim_of("a", WITH_HASH | {"discovery.port": "80"}))
         await until(lambda: node.registry.traefik.offers)
-    assert HASH in str(await node.offered("web.default"))
+        await node.keeper.work()
+    assert HASH in str(await node.offered("middlewares:default"))
 
     # DNS, backups, edges, syncs and the UI have only what these commands have stored.
     assert commands
