@@ -18,6 +18,10 @@ ENABLED: Final = "container.traefik"
 REPEAT_S: Final = 5.0
 BATCH_MAX: Final = 16
 PREFIX: Final = "traefik."
+_ENABLE: Final = "traefik.enable"
+_TRUE: Final = ("true", "t", "1")  # as Go reads them
+_FALSE: Final = ("false", "f", "0")
+_PORT_OPTIONS: Final = (".loadbalancer.server.port", ".loadbalancer.server.url")
 _DEFINITION: Final = re.compile(r"traefik\.(http|tcp|udp)\.(routers|services|middlewares)\.([^.]+)(.*)", re.IGNORECASE)
 
 
@@ -73,9 +77,32 @@ class Definition(NamedTuple):
 
 def labels_of(labels: Mapping[str, str]) -> dict[str, str]:
     """Return the Traefik labels among those of a container, or none unless it has ``traefik.enable=true``."""
-    own = {PREFIX + key[len(PREFIX) :]: value for key, value in labels.items() if key.lower().startswith(PREFIX)}
-    is_enabled = own.get("traefik.enable", "").lower() == "true"
-    return own | {"traefik.enable": "true"} if is_enabled else {}
+    own = _own(labels)
+    return own | {_ENABLE: "true"} if own.get(_ENABLE, "").lower() in _TRUE else {}
+
+
+def lacks_switch(labels: Mapping[str, str]) -> bool:
+    """Return whether a container defines something for Traefik, but neither enables nor disables it."""
+    own = _own(labels)
+    return any(definitions(own)) and own.get(_ENABLE, "").lower() not in (*_TRUE, *_FALSE)
+
+
+def _own(labels: Mapping[str, str]) -> dict[str, str]:
+    return {PREFIX + key[len(PREFIX) :]: value for key, value in labels.items() if key.lower().startswith(PREFIX)}
+
+
+def protocols_without_port(labels: Mapping[str, str]) -> set[str]:
+    """Return the protocols in which Traefik would call a container at its default port."""
+    found = list(definitions(labels))
+    services = {label.name for label in found if label.name.kind == "services"}
+    with_port = {label.name for label in found if label.option.lower() in _PORT_OPTIONS and label.value}
+    protocols = {name.protocol for name in services - with_port}
+
+    # Without a service, its routers get one. Those that name another, such as api@internal, do not use it.
+    routers = {label.name for label in found if label.name.kind == "routers"}
+    with_service = {label.name for label in found if label.option.lower() == ".service" and "@" in label.value}
+    implicit = {name.protocol for name in routers - with_service} if routers or services else {"http"}
+    return protocols | (implicit - {name.protocol for name in services})
 
 
 def is_reachable(meta: Mapping[str, str]) -> bool:

@@ -62,6 +62,7 @@ class Claim(msgspec.Struct, frozen=True):
         is_compose_service: whether it is for the container's Compose service, and not for a further one.
         serves_any_port: whether it may get calls at the other ports at which its container listens too.
         offer: the container's Traefik labels. They are not in the body, which every reader of the service can see.
+        lacks_traefik_switch: it has such labels, but no valid ``traefik.enable``.
     """
 
     key: Key
@@ -75,6 +76,7 @@ class Claim(msgspec.Struct, frozen=True):
     is_compose_service: bool = False
     serves_any_port: bool = False
     offer: traefik.Offer | None = None
+    lacks_traefik_switch: bool = False
 
     @property
     def meta(self) -> dict[str, str]:
@@ -119,6 +121,8 @@ def desired_state(container: Container, options: Options, *, stopping: bool = Fa
     if claims and (labels := traefik.labels_of(container.labels)):
         position = next((position for position, claim in enumerate(claims) if claim.is_compose_service), 0)
         claims[position] = _with_offer(claims[position], container, labels)
+    elif claims and traefik.lacks_switch(container.labels):
+        claims[0] = msgspec.structs.replace(claims[0], lacks_traefik_switch=True)
     unique_errors = {(error.field, error.rule, str(error.value)): error for error in errors}
     return DesiredState(tuple(claims), tuple(unique_errors.values()), tuple(dict.fromkeys(warnings)), declared.skipped)
 
@@ -190,7 +194,10 @@ def _build_claim(
 
 def _with_offer(claim: Claim, container: Container, labels: dict[str, str]) -> Claim:
     # Traefik's own choice. A registered port may be one for metrics.
-    port = min((port.port for port in container.exposed if port.protocol == "tcp"), default=0)
+    ports = [port.port for port in container.exposed if port.protocol == "tcp"]
+    if traefik.protocols_without_port(labels) == {"udp"}:
+        ports = [port.port for port in container.exposed if port.protocol == "udp"] or ports
+    port = min(ports, default=0)
     offer = traefik.Offer(*claim.key, container.short_id, port, labels)
     meta = claim.meta | ({traefik.ENABLED: "true"} if len(claim.meta) < limits.META_PAIRS_MAX else {})
     return msgspec.structs.replace(claim, body={**claim.body, "meta": meta}, offer=offer)

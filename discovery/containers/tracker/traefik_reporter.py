@@ -24,6 +24,10 @@ _TOO_LONG: Final = (
     f"more than {limits.TRAEFIK_LABELS_MAX} Traefik labels or {limits.TRAEFIK_LABELS_BYTES_MAX} bytes of them",
     "move long rules and lists of users to Traefik's file provider",
 )
+_NO_SWITCH: Final = (
+    "Traefik labels, but not traefik.enable=true",
+    "add that label, or traefik.enable=false if Traefik should not route to it",
+)
 _UNREACHABLE: Final = ("no cluster address", "`discovery explain SERVICE` on another host names the cause")
 
 
@@ -50,6 +54,8 @@ class TraefikReporter:
         planner, offers = self._reconciler.planner, []
         self._refused = {}
         for claim in map(planner.owner, planner.registered):
+            if claim is not None and claim.lacks_traefik_switch:
+                self._refused.setdefault(_NO_SWITCH, []).append(claim.name)
             if claim is None or claim.offer is None:
                 continue
             if fault := _fault(claim, claim.offer):
@@ -59,7 +65,7 @@ class TraefikReporter:
         return offers
 
     def conditions(self) -> Iterator[Condition]:
-        """Yield why containers that have ``traefik.enable=true`` are not offered."""
+        """Yield why containers with Traefik labels are not offered."""
         for (fault, remedy), names in self._refused.items():
             what = f"does not offer the container {brief(names)} to Traefik, because it has {fault}"
             yield Condition("container_labels", what, remedy, "advice")

@@ -16,7 +16,7 @@ from discovery.api.request.pagination import in_slices
 from discovery.base import feature_levels
 from discovery.base.access import acl
 from discovery.base.errors import Unavailable
-from discovery.base.traffic import container_meta, selection
+from discovery.base.traffic import container_meta, selection, traefik
 from discovery.base.traffic.health import is_published
 from discovery.base.traffic.hosts import seen_from
 from discovery.cluster.catalog.fields import reject
@@ -122,6 +122,8 @@ def _server_entries(call: Call, projects: Projects, namespace: str, name: str) -
     for spec in selected:
         container = containers[spec.id]
         port = container.offer.port or min(container_meta.listening_numbers(dict(spec.meta)), default=0)
+        if not port and traefik.protocols_without_port(container.offer.labels):
+            continue  # as the Docker provider does
         if container.offer.labels == newest.offer.labels:
             entries.append(_entry(spec.host, f"{name}.{namespace}/{spec.id}", spec.addresses[0], port, tags))
     return entries

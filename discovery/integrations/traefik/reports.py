@@ -49,7 +49,7 @@ _OFFER: Final = Body(
     {
         **{name: Field(TEXT, "Of the instance", required=True) for name in ("namespace", "service", "id")},
         "container": Field(TEXT, "The metadata container.id of the instance", required=True),
-        "port": Field(integer_range(0, 65_535), "The lowest TCP port that it exposes, or 0", required=True),
+        "port": Field(integer_range(0, 65_535), "The exposed port to call by default, or 0", required=True),
         "labels": Field(map_of(TEXT, limits.TRAEFIK_LABELS_MAX), required=True),
     }
 )

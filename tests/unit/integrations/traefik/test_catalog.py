@@ -161,6 +161,23 @@ async def test_container_without_expose_gets_its_lowest_listening_port(node):
 
 
 @pytest.mark.parametrize(
+    ("labels", "is_offered"),
+    [
+        ({}, False),
+        ({"http.routers.a.rule": "Host(`a`)"}, False),
+        ({"udp.routers.a.entrypoints": "dns"}, False),
+        ({"http.services.a.loadbalancer.passhostheader": "false"}, False),
+        ({"http.services.a.loadbalancer.server.port": "80"}, True),
+        ({"http.routers.a.service": "api@internal"}, True),
+    ],
+)
+async def test_container_without_a_port_is_offered_only_if_it_needs_none(node, labels, is_offered):
+    labels = ENABLED | {f"traefik.{key}": value for key, value in labels.items()}
+    await node.report(replace(node.register(2), port=0, labels=labels))
+    assert bool(await node.offered()) == is_offered
+
+
+@pytest.mark.parametrize(
     "fields",
     [
         {"status": "not_ready"},
@@ -507,6 +524,32 @@ async def tracker(node, monkeypatch):
 @pytest.mark.parametrize("labels", [{}, {"traefik.enable": "false"}, {"traefik.http.routers.a.rule": "Host(`a`)"}])
 def test_container_that_does_not_enable_traefik_has_no_offer(labels):
     assert claim_of("a", labels).offer is None
+
+
+@pytest.mark.parametrize("value", ["1", "t", "True"])
+def test_switch_has_the_values_that_traefik_accepts(value):
+    assert claim_of("a", {"traefik.enable": value}).offer.labels == ENABLED
+
+
+@pytest.mark.parametrize(("protocol", "port"), [("udp", 5353), ("http", 80), ("tcp", 80)])
+def test_default_port_has_the_protocol_of_the_router(protocol, port):
+    labels = {"discovery.service": "web", **ENABLED, f"traefik.{protocol}.routers.a.entrypoints": "a"}
+    found = samples.container(Config={"Labels": labels, "ExposedPorts": {"80/tcp": {}, "5353/udp": {}}})
+    [claim] = desired_state(found, Options("h1", address.Options())).claims
+    assert claim.offer.port == port
+
+
+async def test_router_without_the_switch_gets_advice(node, tracker):
+    router = {"traefik.http.routers.a.rule": "Host(`a`)"}
+    tracker.add(claim_of("a", router | {"traefik.enable": "false"}))
+    tracker.add(claim_of("b", router))
+    await until(lambda: len(node.registry.store.instances("default", "web")) == 2)
+    tracker.add(claim_of("c", ENABLED))  # it starts a report at once
+    await until(lambda: list(tracker.reporter.conditions()))
+
+    [advice] = tracker.reporter.conditions()
+    assert advice.name == "container_labels"
+    assert "container b to Traefik, because it has Traefik labels, but not traefik.enable=true" in advice.what
 
 
 def test_registration_has_no_label_and_no_new_field():
