@@ -17,7 +17,7 @@ INTEGRATIONS: Final[dict[str, tuple[Part, ...]]] = {
     "consul": ("routes", "names"),
     "eureka": ("routes",),
     "envoy": ("routes", "tasks", "commands", "run"),
-    "traefik": ("routes", "tasks"),
+    "traefik": ("routes", "tasks", "commands"),
     "syncs": ("routes", "tasks", "commands"),
     "login": ("routes", "tasks", "commands"),
     "dns_primary": ("names", "tasks"),

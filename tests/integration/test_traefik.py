@@ -176,3 +176,40 @@ def test_login_of_a_third_project_outlasts_an_expired_lease(site: Site) -> None:
     assert site.get("wiki", "ann") == "web.wiki"
     assert site.get("wiki") == 401
     assert site.get("middlewares-sso") == 404  # Traefik's default rule for the entry
+
+
+def test_copy_of_a_project_gets_its_host_name_only_from_an_operator(site: Site) -> None:
+    site.start("web.shop", router("shop.example.com"))
+    site.wait_for("web.shop", "shop.example.com")
+    site.start("web.copy", router("shop.example.com"))
+    wait_for_status("leaves out Traefik's router web:copy, because shop.example.com belongs to shop")
+
+    site.stop("web.shop")
+    site.settle()
+    assert site.get("shop.example.com") == 404
+    assert site.get("web-copy") == 404  # Traefik's default rule for a container without a router
+    assert ["shop.example.com", "-", "shop", "web.shop"] in map(
+        str.split, run_cli("traefik", "list").stdout.split("\n")
+    )
+
+    assert "discovery traefik list" in run_cli("traefik", "move", "typo.example.com", "copy", code=1).stderr
+    run_cli("traefik", "move", "shop.example.com", "copy", "--yes")
+    site.wait_for("web.copy", "shop.example.com")
+    assert "host name project" in run_cli("audit").stdout
+
+    site.stop("web.copy")
+    site.start("web.shop", router("shop.example.com"))
+    site.settle()
+    assert site.get("shop.example.com") == 404
+    run_cli("traefik", "release", "shop.example.com", "--yes")
+    site.wait_for("web.shop", "shop.example.com")
+
+
+def test_owner_shares_its_host_name_by_paths(site: Site) -> None:
+    site.start("web.site", router("site") | {"discovery.share-with": "news"})
+    site.wait_for("web.site", "site")
+    site.start("web.news", {"http.routers.web.rule": "Host(`site`) && PathPrefix(`/news`)"})
+    site.start("web.uninvited", {"http.routers.web.rule": "Host(`site`) && PathPrefix(`/login`)"})
+    site.settle()
+    assert site.get("site", path="/news") == "web.news"
+    assert site.get("site", path="/login") == "web.site"

@@ -201,7 +201,13 @@ TABLE: Final = (
     Entry(
         project_keys.CHOICES, "the dates of promotions", _record(project_keys.Choices), level=feature_levels.HANDOVERS
     ),
-    Entry(route_keys.PREFIX, "the names of Traefik's routes", route_keys.is_valid, level=feature_levels.ROUTE_NAMES),
+    Entry(
+        route_keys.PREFIX,
+        "the names of Traefik's routes",
+        route_keys.is_valid,
+        "traefik",
+        level=feature_levels.ROUTE_NAMES,
+    ),
     # The catalog of agents and Consul clients
     Entry(core_keys.NODES, "a node", _record(catalog_records.NodeRecord, _is_key_of_node), has_agent_records=True),
     Entry(catalog_names.SERVICES, "a Consul service", _record(catalog_records.ServiceRecord, _is_key_of_service)),

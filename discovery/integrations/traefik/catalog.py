@@ -117,7 +117,8 @@ def _server_entries(call: Call, projects: Projects, namespace: str, name: str) -
     # Traefik drops a router that two replicas define differently, as during a deployment. So the newest one decides.
     # A stranger in the project's namespace decides only if it is alone.
     newest = min((containers[spec.id] for spec in selected), key=lambda each: each.scope != namespace)
-    tags = projects.translator(newest, call.parameters["project"], projects.borrowed(namespace)).route_tags()
+    translator = projects.translator(newest, call.parameters["project"], projects.borrowed(namespace))
+    tags = translator.route_tags(projects.left_out(newest))
     entries = []
     for spec in selected:
         container = containers[spec.id]

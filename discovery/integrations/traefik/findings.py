@@ -1,17 +1,21 @@
 """Tell ``discovery status`` which routers are closed or left out, and why."""
 
 import math
+import shlex
 from collections.abc import Iterator, Sequence
 from typing import Final
 
 from discovery.base.conditions import Condition
+from discovery.base.reserved_keys import route_keys
 from discovery.base.text import brief
 from discovery.base.traffic.traefik import REPEAT_S, Name, definitions
 from discovery.cluster.registry.service import Registry
+from discovery.integrations.traefik import host_names
 from discovery.integrations.traefik.labels import Container
 from discovery.integrations.traefik.projects import Projects, middlewares
 
 CONDITION: Final = "traefik_routes"
+_MATCH_OPTIONS: Final = (".rule", ".entrypoints", ".priority", ".tls")
 
 
 class RouteMonitor:
@@ -40,6 +44,7 @@ def find(projects: Projects, proxies: Sequence[tuple[str, str]]) -> Iterator[Con
     for environment in sorted({environment for environment, _ in proxies}):
         seen = [each for each in containers if each.environment == environment]
         yield from _closed_routers(projects, seen, [proxy for place, proxy in proxies if place == environment])
+        yield from _contested_routers(projects, [each for each in seen if not each.is_expired])
 
 
 def _closed_routers(projects: Projects, containers: Sequence[Container], proxies: Sequence[str]) -> Iterator[Condition]:
@@ -68,6 +73,43 @@ def _closed_routers(projects: Projects, containers: Sequence[Container], proxies
             remedy += f"; for that of another project, write {brief(others)}"
         what = f"has closed Traefik's {brief(sorted(names))}, because no container defines the middleware {missing}"
         yield Condition(CONDITION, what, remedy)
+
+
+def _contested_routers(projects: Projects, containers: Sequence[Container]) -> Iterator[Condition]:
+    left_out: dict[tuple[host_names.Refusal, str], set[str]] = {}
+    by_match: dict[tuple[str, frozenset[tuple[str, str]]], set[str]] = {}
+    for container in containers:
+        refusals = projects.left_out(container)
+        for router in host_names.routers(container):
+            if refusal := refusals.get(router.name):
+                left_out.setdefault((refusal, container.scope), set()).add(f"{router.name.text}:{container.scope}")
+            else:
+                match = frozenset(pair for pair in _options(container, router.name) if pair[0] in _MATCH_OPTIONS)
+                by_match.setdefault((min(router.paths), match), set()).add(container.scope)
+
+    for (refusal, project), names in sorted(left_out.items()):
+        name, _ = route_keys.host_of(refusal.key)
+        what = f"leaves out Traefik's router {brief(sorted(names))}, because"
+        move = _move_command(refusal.key, project)
+        if refusal.reason == "host":
+            share = f"give the container of {refusal.holder} the label {host_names.SHARE_LABEL}={project}"
+            remedy = f"change its rule, or run {move}. To share the name by paths, {share}"
+            yield Condition(CONDITION, f"{what} {name} belongs to {refusal.holder}", remedy)
+        elif refusal.reason == "path":
+            remedy = f"give it another PathPrefix, or run {move}"
+            yield Condition(CONDITION, f"{what} {refusal.holder} routes the same path of {name}", remedy)
+
+    for (key, _), scopes in by_match.items():
+        if len(scopes) > 1:  # both ran at the upgrade, and only an operator knows which is meant
+            name, _ = route_keys.host_of(key)
+            what = f"has the same rule for {name} in {brief(sorted(scopes))}, so Traefik chooses one"
+            yield Condition(CONDITION, what, f"run {_move_command(key, 'PROJECT')}")
+
+
+def _move_command(key: str, project: str) -> str:
+    name, environment = route_keys.host_of(key)
+    option = ["--environment", environment] if environment else []
+    return f"`{shlex.join(['discovery', 'traefik', 'move', name, project, *option])}`"
 
 
 def _options(container: Container, name: Name) -> frozenset[tuple[str, str]]:

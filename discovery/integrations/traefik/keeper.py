@@ -10,11 +10,12 @@ from discovery.base import feature_levels
 from discovery.base.command import Delete, Put
 from discovery.base.conditions import Condition
 from discovery.base.errors import RegistryError
-from discovery.base.reserved_keys import route_keys
+from discovery.base.reserved_keys import project_keys, route_keys
 from discovery.base.traffic import traefik
 from discovery.cluster.registry.leader_loop import LeaderLoop
 from discovery.cluster.registry.service import Registry
 from discovery.cluster.store import Store
+from discovery.integrations.traefik import host_names
 from discovery.integrations.traefik.projects import Projects
 
 ACTOR: Final = "traefik"
@@ -46,7 +47,7 @@ class RouteKeeper(LeaderLoop):
         if self._history != store.history and registry.level >= feature_levels.ROUTE_NAMES:
             self._history = store.history
             self._has_old_routers = store.key(route_keys.ADOPTION) is None and any(board.awaited())
-        if not (board.offers or self._has_old_routers):
+        if not (board.offers or self._has_old_routers or store.key(route_keys.ADOPTION)):
             return True
         await board.repeat_expired()
         if self._planned_version == board.version and now_s - self._planned_s < traefik.REPEAT_S:
@@ -85,13 +86,35 @@ def plan(projects: Projects, *, has_old_routers: bool) -> list[Put | Delete]:
     Args:
         has_old_routers: containers with labels were registered before the records existed.
     """
+    # The catalog waits for the adoption, so that comes last.
+    keeps_all = has_old_routers and projects.adoption is None
+    return [*_plan_host_names(projects, keeps_all=keeps_all), *_plan_adoption(projects, has_old_routers)]
+
+
+def _plan_host_names(projects: Projects, *, keeps_all: bool) -> Iterator[Put | Delete]:
+    store = projects.store
+    keys = [key for key, _ in store.keys(route_keys.HOSTS)]
+    stored = {key: record for key in keys if (record := projects.host_name(key))}
+    containers = [each for namespace in projects.offers for each in projects.containers(namespace)]
+    containers.sort(key=lambda each: each.revision)
+    found = [router for each in containers if keeps_all or not each.is_expired for router in host_names.routers(each)]
+
+    services = {service for record in stored.values() for service in record.uses}
+    known = {each for each in services if projects.knows_labels(each.partition(".")[2], each.partition(".")[0])}
+    recorded = {key.removeprefix(project_keys.PREFIX) for key, _ in store.keys(project_keys.PREFIX)}
+    records = host_names.plan(stored, found, known, recorded, keeps_all=keeps_all)
+    for key in sorted({*keys, *records}):
+        yield from _store(store, key, records.get(key))
+
+
+def _plan_adoption(projects: Projects, has_old_routers: bool) -> Iterator[Put | Delete]:
     if projects.adoption is not None:
         namespaces = list(projects.adoption.borrowed)
     else:
         namespaces = sorted(projects.offers) if has_old_routers else []
     borrowed = {namespace: tuple(sorted(projects.borrowed(namespace))) for namespace in namespaces}
     adoption = route_keys.Adoption({namespace: names for namespace, names in borrowed.items() if names})
-    return list(_store(projects.store, route_keys.ADOPTION, adoption))
+    return _store(projects.store, route_keys.ADOPTION, adoption)
 
 
 def _store(store: Store, key: str, record: msgspec.Struct | None) -> Iterator[Put | Delete]:

@@ -64,11 +64,15 @@ class Translator(NamedTuple):
     proxy: str
     borrowed: Collection[str] = ()
 
-    def route_tags(self) -> list[str]:
-        """Return the tags of everything but its middlewares."""
+    def route_tags(self, left_out: Collection[Name] = ()) -> list[str]:
+        """Return the tags of everything but its middlewares and some of its routers."""
         labels = _with_services(self.container.offer)
-        middlewares = {label.key for label in definitions(labels) if label.name.kind == "middlewares"}
-        return self._tags({key: value for key, value in labels.items() if key not in middlewares})
+        found = definitions(labels)
+        omitted = {label.key for label in found if label.name.kind == "middlewares" or label.name in left_out}
+        tags = self._tags({key: value for key, value in labels.items() if key not in omitted})
+        http_routers = {name for name in self.container.names("routers") if name.protocol == "http"}
+        has_lost_all = bool(http_routers) and http_routers.issubset(left_out)
+        return [*tags, *_NO_DEFAULT_ROUTER] if has_lost_all else tags
 
     def middleware_tags(self, name: Name) -> list[str]:
         """Return the tags of an entry that has only one of its middlewares."""

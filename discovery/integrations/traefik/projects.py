@@ -5,10 +5,12 @@ from typing import NamedTuple
 
 from discovery.base import feature_levels
 from discovery.base.model import Handover, named_hosts
-from discovery.base.reserved_keys import project_keys, route_keys
+from discovery.base.reserved_keys import core_keys, project_keys, route_keys
 from discovery.base.traffic import reach, traefik
 from discovery.base.traffic.traefik import Name, Offer
+from discovery.cluster.registry.traefik_board import has_labels
 from discovery.cluster.store import Store
+from discovery.integrations.traefik import host_names
 from discovery.integrations.traefik.labels import Container, Translator
 
 
@@ -45,16 +47,39 @@ class Projects(NamedTuple):
 
     def containers(self, namespace: str) -> list[Container]:
         """Return those that define a namespace's names, newest first. Their status does not matter."""
-        active = filter(self._is_on_active_host, self.offers.get(namespace, {}).values())
+        offers = self.offers.get(namespace, {}).values()
+        active = (each for each in offers if each.origin and self._is_active(namespace, each.service, each.origin.host))
         found = (container for container in map(self.container, active) if container is not None)
         return sorted(found, key=lambda each: (each.revision, each.offer.id), reverse=True)
 
-    def _is_on_active_host(self, offer: Offer) -> bool:
-        active_host = self.store.active_hosts.get((offer.namespace, offer.service))
+    def _is_active(self, namespace: str, service: str, host: str) -> bool:
+        active_host = self.store.active_hosts.get((namespace, service))
         if handover := Handover.of(active_host):  # it may yet be undone
             active_host = handover.former
         hosts = named_hosts(active_host)
-        return not hosts or (offer.origin is not None and offer.origin.host in hosts)
+        return not hosts or host in hosts
+
+    def knows_labels(self, namespace: str, service: str) -> bool:
+        """Return whether a service is registered, and this node has the labels of all its active containers."""
+        records = self.store.instances(namespace, service).values()
+        active = [each for each in records if self._is_active(namespace, service, each.spec.agent.lower())]
+        for record in filter(has_labels, active):
+            offer = self.offers.get(namespace, {}).get((service, record.spec.id))
+            if offer is None or self.container(offer) is None:
+                return False
+        return bool(active)
+
+    def host_name(self, key: str) -> route_keys.HostName | None:
+        """Return the record of a host name."""
+        stored = self.store.key(key)
+        return None if stored is None else core_keys.decode(stored.value, route_keys.HostName)
+
+    def left_out(self, container: Container) -> dict[Name, host_names.Refusal]:
+        """Return the routers of a container that Traefik must not get."""
+        if self.adoption is None:
+            return {}
+        found = ((router.name, host_names.refusal(router, self.host_name)) for router in host_names.routers(container))
+        return {name: refusal for name, refusal in found if refusal is not None}
 
     def borrowed(self, namespace: str) -> set[str]:
         """Return the bare names that mean a middleware of Traefik's project. Defining one takes it back."""

@@ -15,7 +15,7 @@ from discovery.base import feature_levels, limits, service_settings
 from discovery.base.access import stored_rules, token_lifecycle
 from discovery.base.command import AuditKind
 from discovery.base.model import Instance, KeyRecord, Policy, Port, Service, Token
-from discovery.base.reserved_keys import catalog_names, core_keys, openings, own_keys, project_keys
+from discovery.base.reserved_keys import catalog_names, core_keys, openings, own_keys, project_keys, route_keys
 from discovery.base.reserved_keys.agents import read_settings
 from discovery.base.traffic.health import hold_of
 
@@ -31,6 +31,7 @@ _DESCRIBED: Final = (
     catalog_names.NODE_CHECKS,
     openings.PREFIX,
     project_keys.PREFIX,
+    route_keys.HOSTS,
 )
 _YEAR_9999_S: Final = 253_402_300_799
 
@@ -86,6 +87,8 @@ def internal_key(key: str, old: KeyRecord | None, value: bytes | None, level: in
         return Entry("setting", _action(before, value), key, "prepared query")
     if key.startswith(project_keys.PREFIX):
         return _project(key, before, value) if level >= feature_levels.ACTIVE_HOSTS else None
+    if key.startswith(route_keys.HOSTS):
+        return _host_name(key, before, value) if level >= feature_levels.ROUTE_NAMES else None
     if key.startswith(openings.PREFIX):
         opening = openings.of_key(key)
         if opening is None or level < feature_levels.PRIVATE_PROJECTS:
@@ -106,6 +109,17 @@ def _project(key: str, before: bytes | None, after: bytes | None) -> Entry | Non
 def _project_hosts(value: bytes | None) -> dict[str, str | None]:
     project = None if value is None else project_keys.read(value)
     return {"host": None if project is None else project.host or "shared"}
+
+
+def _host_name(key: str, before: bytes | None, after: bytes | None) -> Entry | None:
+    changes = _differences(_host_name_owner(before), _host_name_owner(after))
+    name = key.removeprefix(route_keys.HOSTS)
+    return Entry("setting", _action(before, after), name, f"host name {changes}") if changes else None
+
+
+def _host_name_owner(value: bytes | None) -> dict[str, str | None]:
+    record = None if value is None else core_keys.decode(value, route_keys.HostName)
+    return {"project": None if record is None else record.owner}
 
 
 class _Node(msgspec.Struct):

@@ -133,7 +133,7 @@ READS = {
     "services", "instances", "namespaces", "resolve", "explain", "events", "watch", "status", "members", "leader",
     "settings", "audit", "whoami", "health", "check-config", "completion", "manual", "version", "help", "service show",
     "kv get", "kv list", "kv export", "members list", "tokens list", "sync status", "snapshot inspect", "certs show",
-    "certs verify", "xds bootstrap", "issuers list", "overlay list", "project list", "calls",
+    "certs verify", "xds bootstrap", "issuers list", "overlay list", "project list", "calls", "traefik list",
 }  # fmt: skip
 
 

@@ -4,6 +4,7 @@ import asyncio
 import gzip
 import itertools
 import logging
+import re
 from types import SimpleNamespace
 
 import msgspec
@@ -12,7 +13,7 @@ from msgspec.structs import replace
 
 from discovery.base import feature_levels, limits
 from discovery.base.access import host_tokens
-from discovery.base.command import Deregister, Evict, MarkPorts, PortState, Put, PutToken, SetService
+from discovery.base.command import Delete, Deregister, Evict, MarkPorts, PortState, Put, PutToken, SetService
 from discovery.base.credentials import tokens
 from discovery.base.errors import NotFound
 from discovery.base.model import Service
@@ -30,7 +31,7 @@ from discovery.containers.tracker import traefik_reporter
 from discovery.containers.tracker.reconciler import Reconciler
 from discovery.containers.tracker.tasks import TrackerTasks
 from discovery.containers.tracker.telemetry import Telemetry
-from discovery.integrations.traefik import findings
+from discovery.integrations.traefik import findings, host_names, keeper
 from discovery.integrations.traefik.keeper import RouteKeeper
 from discovery.integrations.traefik.labels import Container, Translator
 from discovery.integrations.traefik.projects import Projects
@@ -426,6 +427,121 @@ async def test_middleware_of_an_unhealthy_container_is_not_replaced_by_that_of_t
     await node.run(3, WITH_HASH, service="login", status="not_ready")
     [web] = await node.offered()
     assert "traefik.http.routers.web:shop.middlewares=auth:shop" in web["Tags"]
+
+
+# Host names
+
+SHOP = "Host(`shop.example.com`)"
+BLOG = SHOP + " && PathPrefix(`/blog`)"
+
+
+def routing(rule, guests=""):
+    return ENABLED | {"traefik.http.routers.web.rule": rule} | ({host_names.SHARE_LABEL: guests} if guests else {})
+
+
+async def routed(node):
+    """Return the projects whose router Traefik gets."""
+    return {match[1] for tag in await node.tags() if (match := re.match(r"http\.routers\.web:(.+?)\.rule=", tag))}
+
+
+async def test_host_name_stays_with_the_first_project_while_that_is_stopped(node):
+    await node.run(2, routing(SHOP))
+    await node.run(3, routing("Host(`SHOP.example.com.`)"), namespace="copy")
+    assert await routed(node) == {"shop"}
+    [finding] = node.findings()
+    assert finding.what == "leaves out Traefik's router web:copy, because shop.example.com belongs to shop"
+    assert "`discovery traefik move shop.example.com copy`" in finding.remedy
+
+    node.remove(2)
+    node.now_s += traefik_board.PRUNE_S
+    await node.report()
+    assert await routed(node) == set()
+    await node.run(4, routing(SHOP))
+    assert await routed(node) == {"shop"}
+
+
+@pytest.mark.parametrize("labels", [routing("Host(`other`)"), None])
+async def test_project_gives_a_host_name_up_by_running_without_it(node, labels):
+    await node.run(2, routing(SHOP))
+    await node.run(3, routing(SHOP), namespace="copy")
+    node.remove(2)
+    if labels is None:
+        node.register(4, {"cluster_address": "10.210.1.4"})
+        await node.report()
+    else:
+        await node.run(4, labels)
+    assert "copy" in await routed(node)
+
+
+async def test_leader_that_lacks_labels_gives_no_host_name_away(node):
+    await node.run(2, routing(SHOP))
+    node.registry.traefik.offers.clear()
+    await node.run(3, routing(SHOP), namespace="copy")
+    node.now_s += traefik_board.WARM_UP_S
+    assert await routed(node) == set()
+
+
+async def test_host_name_goes_with_the_record_of_its_project(node):
+    node.registry.apply(Put(project_keys.PREFIX + "shop", b"{}"))
+    await node.run(2, routing(SHOP), {"cluster_address": "10.210.1.2", "project": "web.shop"})
+    await node.run(3, routing(SHOP), namespace="copy")
+    node.remove(2)
+    node.registry.apply(Delete(project_keys.PREFIX + "shop"))
+    await node.report()
+    assert await routed(node) == {"copy"}
+
+
+async def test_only_an_invited_project_shares_a_host_name_and_only_by_another_path(node):
+    await node.run(2, routing(SHOP, "blog, copy, late"))
+    await node.run(3, routing(BLOG), namespace="blog")
+    await node.run(4, routing(SHOP + " && PathPrefix(`/`)"), namespace="copy")
+    await node.run(5, routing(BLOG), namespace="late")
+    await node.run(6, routing(SHOP + " && PathPrefix(`/login`)"), namespace="uninvited")
+    assert await routed(node) == {"shop", "blog"}
+    assert len(node.findings()) == 3
+
+    node.remove(2)
+    await node.report()
+    assert await routed(node) == {"blog"}
+    await node.run(7, routing(SHOP))
+    assert await routed(node) == {"shop"}
+
+
+async def test_other_environment_has_its_own_host_names(node):
+    staging = {"cluster_address": "10.210.1.3", "environment": "staging"}
+    await node.run(3, routing(SHOP), staging, namespace="staging--shop")
+    await node.run(2, routing(SHOP))
+    assert await routed(node) == {"shop"}
+
+
+async def test_router_waits_until_its_host_name_is_stored(node):
+    await node.run(2)
+    offer = replace(node.register(3), labels=routing(SHOP))
+    await node.operator.request("POST", traefik.PATH, {"containers": [msgspec.to_builtins(offer)]})
+    assert await routed(node) == set()
+
+
+async def test_projects_that_share_a_host_name_at_the_upgrade_keep_their_routers(node):
+    node.registry.level = feature_levels.FLOOR
+    node.keeper.reset()
+    await node.run(2, routing(SHOP))
+    await node.run(3, routing(BLOG), namespace="blog")
+    await node.run(4, routing(SHOP), namespace="copy")
+    assert await routed(node) == {"shop", "blog", "copy"}
+
+    await node.upgrade()
+    await node.run(5, routing(SHOP), namespace="new")
+    assert await routed(node) == {"shop", "blog", "copy"}
+    assert "the same rule for shop.example.com in copy, shop" in node.findings()[-1].what
+
+
+async def test_writes_that_keep_failing_are_reported(node):
+    node.registry.failure = NotFound("no room")
+    with pytest.raises(NotFound):
+        await node.run(2)
+    node.now_s += keeper.FAILING_S_MAX
+    [condition] = node.keeper.conditions()
+    assert condition.what.endswith("new routes wait: no room")
 
 
 # Who gets and sets labels
