@@ -5,18 +5,20 @@ Traefik's polls come from that edge, because a caller on loopback is on the node
 """
 
 import base64
-import contextlib
 import hashlib
 import http.server
 import subprocess
 import threading
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, suppress
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from harness.cluster.cli import run_cli
 from harness.cluster.nodes import HOST, free_port, request
+from harness.cluster.releases import PREVIOUS, running_from, source_of
 from harness.cluster.requirements import require_client
 from harness.cluster.secured import SecuredCluster, secured_cluster
 from harness.waiting import eventually
@@ -26,16 +28,17 @@ pytestmark = pytest.mark.system
 WAIT_S = 60
 ADDRESS = "127.0.6.1"  # of all containers
 EDGE = "10.0.0.2"  # nothing calls it
+BEHIND_RELAY = ("--http-trusted-proxies", HOST)
 HASH = base64.b64encode(hashlib.sha1(b"secret", usedforsecurity=False).digest()).decode()
 
 
-def serve(stack: contextlib.ExitStack, respond: Callable[[str, str], tuple[int, bytes]]) -> int:
+def serve(stack: ExitStack, respond: Callable[[str, str], tuple[int, bytes]]) -> int:
     """Start a server that passes the path and the token of each request to a function, and return its port."""
 
     class Handler(http.server.BaseHTTPRequestHandler):
         def do_GET(self) -> None:
             status, body = respond(self.path, self.headers.get("X-Consul-Token", ""))
-            with contextlib.suppress(ConnectionError):  # Traefik has been stopped
+            with suppress(ConnectionError):  # Traefik has been stopped
                 self.send_response(status)
                 for name in ("X-Consul-Index", "X-Consul-LastContact"):
                     self.send_header(name, "1")
@@ -54,9 +57,26 @@ def serve(stack: contextlib.ExitStack, respond: Callable[[str, str], tuple[int, 
 class Site:
     """The containers, each named ``SERVICE.PROJECT``, and the Traefik of the project ``proxy``."""
 
-    def __init__(self, cluster: SecuredCluster, stack: contextlib.ExitStack) -> None:
+    def __init__(self, cluster: SecuredCluster, stack: ExitStack) -> None:
         self.node, self.stack, self.port = cluster.node, stack, free_port()
         self.offers: dict[str, dict[str, Any]] = {}
+        network = {"addresses": [EDGE], "has_overlay": True, "tracks_containers": True}
+        response = self.node.request("PUT", "agents/h1", {"address": EDGE, "network": network})
+        assert response.status == 200, response.body
+
+    def start_traefik(self) -> None:
+        token = self.node.create_token("traefik", "read:*", "read:system/traefik")
+        relay = f"http://{ADDRESS}:{serve(self.stack, self.relay)}"
+        command = [
+            require_client("traefik"),
+            "--global.checkNewVersion=false",
+            f"--entrypoints.web.address={HOST}:{self.port}",
+            f"--providers.consulcatalog.endpoint.address={relay}/v1/traefik/proxy",
+            "--providers.consulcatalog.refreshinterval=200ms",
+            "--providers.providersThrottleDuration=50ms",
+        ]
+        process = self.stack.enter_context(subprocess.Popen(command, env={"CONSUL_HTTP_TOKEN": token}))
+        self.stack.callback(process.kill)
 
     def start(self, name: str, labels: dict[str, str], ttl: int | None = None) -> None:
         port = serve(self.stack, lambda *_: (200, name.encode()))
@@ -121,24 +141,10 @@ def wait_for_status(text: str) -> None:
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
-    folder = tmp_path_factory.mktemp("traefik")
-    with secured_cluster(folder, options=("--http-trusted-proxies", HOST)) as cluster, contextlib.ExitStack() as stack:
-        site, node = Site(cluster, stack), cluster.node
-        network = {"addresses": [EDGE], "has_overlay": True, "tracks_containers": True}
-        response = node.request("PUT", "agents/h1", {"address": EDGE, "network": network})
-        assert response.status == 200, response.body
-        token = node.create_token("traefik", "read:*", "read:system/traefik")
-        command = [
-            require_client("traefik"),
-            "--global.checkNewVersion=false",
-            f"--entrypoints.web.address={HOST}:{site.port}",
-            f"--providers.consulcatalog.endpoint.address=http://{ADDRESS}:{serve(stack, site.relay)}/v1/traefik/proxy",
-            "--providers.consulcatalog.refreshinterval=200ms",
-            "--providers.providersThrottleDuration=50ms",
-        ]
-        process = stack.enter_context(subprocess.Popen(command, env={"CONSUL_HTTP_TOKEN": token}))
-        stack.callback(process.kill)
+    with secured_cluster(tmp_path_factory.mktemp("traefik"), options=BEHIND_RELAY) as cluster, ExitStack() as stack:
+        site = Site(cluster, stack)
         site.start("traefik.proxy", login("staff"))
+        site.start_traefik()
         yield site
 
 
@@ -213,3 +219,27 @@ def test_owner_shares_its_host_name_by_paths(site: Site) -> None:
     site.settle()
     assert site.get("site", path="/news") == "web.news"
     assert site.get("site", path="/login") == "web.site"
+
+
+def test_routers_of_the_previous_release_keep_working(tmp_path: Path) -> None:
+    with closing(SecuredCluster(tmp_path)) as cluster, ExitStack() as stack:
+        old = cluster.prefixes["n1"] = running_from(source_of(PREVIOUS))
+        site, node = Site(cluster.start(), stack), cluster.node
+        site.start("traefik.proxy", login("staff"))
+        site.start("web.shop", router("shop", "auth@docker"))
+        site.start("web.blog", {"http.routers.web.rule": "Host(`shop`) && PathPrefix(`/blog`)"})
+
+        node.terminate()
+        node.prefix, node.options = node.prefix[: -len(old)], BEHIND_RELAY
+        node.restart()
+        for name in site.offers:
+            site.report(name)
+        eventually(lambda: node.request("GET", "kv/consul/route/adoption").status == 200, WAIT_S, "the adoption")
+        site.start_traefik()
+        site.start("web.new", router("new", "auth@docker"))
+        site.settle()
+
+        assert site.get("shop", "staff") == "web.shop"
+        assert site.get("shop") == 401
+        assert site.get("shop", path="/blog") == "web.blog"
+        assert site.get("new", "staff") == 404
