@@ -30,12 +30,21 @@ class RouteKeeper(LeaderLoop):
     def __init__(self, registry: Registry) -> None:
         super().__init__(registry.lead)
         self._registry = registry
+        self._surveyed = (0, "")  # a term and a history
+        self._has_old_routers = False
         self.reset()
         registry.conditions.append(self.conditions)
+        # At once, or the first containers of a new cluster would pass for those of an earlier release.
+        registry.waiting.on_replaced.append(self._survey)
+
+    def _survey(self) -> None:
+        """Find out whether containers with labels are older than the records, once for each term and history."""
+        store = self._registry.store
+        if self._lead.ready and self._surveyed != (self._lead.term, store.history):
+            self._surveyed = (self._lead.term, store.history)
+            self._has_old_routers = store.key(route_keys.ADOPTION) is None and any(self._registry.traefik.awaited())
 
     def reset(self) -> None:
-        self._history = ""
-        self._has_old_routers = False
         self._planned_version = -1
         self._planned_s = -math.inf
         self._failure: tuple[float, str] | None = None  # since when writes fail, and the last cause
@@ -44,18 +53,18 @@ class RouteKeeper(LeaderLoop):
         """Write what is due. Raises RegistryError."""
         registry, board = self._registry, self._registry.traefik
         store, now_s = registry.store, self._lead.now()
-        if self._history != store.history and registry.level >= feature_levels.ROUTE_NAMES:
-            self._history = store.history
-            self._has_old_routers = store.key(route_keys.ADOPTION) is None and any(board.awaited())
+        self._survey()
         if not (board.offers or self._has_old_routers or store.key(route_keys.ADOPTION)):
             return True
         await board.repeat_expired()
+        if registry.level < feature_levels.ROUTE_NAMES:
+            self._has_old_routers = True
+            return True
         if self._planned_version == board.version and now_s - self._planned_s < traefik.REPEAT_S:
             return True
 
         version = board.version
-        if self._history and self._history == registry.store.history:
-            await self._write(now_s)
+        await self._write(now_s)
         self._planned_version, self._planned_s = version, now_s
         return True
 

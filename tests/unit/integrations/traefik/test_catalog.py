@@ -124,6 +124,7 @@ class Node:
     async def upgrade(self):
         """Raise the feature level under a new leader."""
         self.registry.level = feature_levels.LEVEL
+        self.registry.lead.term += 1
         self.keeper.reset()
         await self.keeper.work()
 
@@ -392,7 +393,6 @@ async def test_middleware_of_another_environment_is_not_offered(node):
 
 async def test_bare_reference_to_the_proxy_outlasts_the_upgrade_until_the_project_defines_the_name(node):
     node.registry.level = feature_levels.FLOOR
-    node.keeper.reset()
     await node.run(2, USES_AUTH)
     await node.run(3, login("staff"), namespace="proxy")
     assert PROXYS_AUTH in await node.tags()
@@ -411,9 +411,15 @@ async def test_bare_reference_to_the_proxy_outlasts_the_upgrade_until_the_projec
     assert OWN_AUTH in await node.tags()
 
 
+async def test_first_containers_of_a_new_cluster_do_not_count_as_upgraded(node):
+    node.keeper = RouteKeeper(node.registry)
+    node.registry.waiting.replaced()  # as at the bootstrap, before the task's first turn
+    await node.run(2, USES_AUTH)
+    assert OWN_AUTH in await node.tags()
+
+
 async def test_upgrade_waits_for_the_labels_of_all_containers(node):
     node.registry.level = feature_levels.FLOOR
-    node.keeper.reset()
     await node.run(3, login("staff"), namespace="proxy")
     late = replace(node.register(2), labels=USES_AUTH)
     await node.upgrade()
@@ -523,7 +529,6 @@ async def test_router_waits_until_its_host_name_is_stored(node):
 
 async def test_projects_that_share_a_host_name_at_the_upgrade_keep_their_routers(node):
     node.registry.level = feature_levels.FLOOR
-    node.keeper.reset()
     await node.run(2, routing(SHOP))
     await node.run(3, routing(BLOG), namespace="blog")
     await node.run(4, routing(SHOP), namespace="copy")
