@@ -80,6 +80,11 @@ def test_consul_http_ssl_gives_a_sync_https(node: Node, consul: http_server.Serv
     assert result.returncode == 0, result.stderr
 
 
+def test_consul_cacert_gives_a_sync_https_and_its_ca(node: Node, consul: http_server.Server, tmp_path: Path) -> None:
+    result = import_tokens(node, tmp_path, "--source", bare(consul.url), CONSUL_CACERT=ca_of(node))
+    assert result.returncode == 0, result.stderr
+
+
 def test_plain_source_gets_no_token_and_the_error_has_the_remedy(node: Node, tmp_path: Path) -> None:
     with http_server.server() as plain:
         result = import_tokens(node, tmp_path, "--source", bare(plain.url), CONSUL_HTTP_SSL="true")

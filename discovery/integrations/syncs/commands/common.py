@@ -6,9 +6,10 @@ The engine is imported late, so that other commands start without it.
 import functools
 import logging
 import math
+import os
 import ssl
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -70,20 +71,37 @@ class SyncOptions:
 
 @dataclass(frozen=True)
 class SourceOptions:
-    """The values of :func:`source_options`."""
+    """The values of :func:`source_options`. ``ca_option`` and ``cert_option`` name the flag or variable of a file."""
 
     urls: tuple[str, ...]
     token_file: Path | None = None
     ca: Path | None = None
     cert: Path | None = None
     key: Path | None = None
+    ca_option: str = "--source-ca"
+    cert_option: str = "--source-cert"
 
     @property
     def tls_option(self) -> str:
-        """The name of a flag for TLS that is set, or an empty string."""
+        """The name of a flag or variable for TLS that is set, or an empty string."""
         if self.ca:
-            return "--source-ca"
-        return "--source-cert" if self.cert else ""
+            return self.ca_option
+        return self.cert_option if self.cert else ""
+
+    def with_variables(self, ca: str, cert: str, key: str) -> SourceOptions:
+        """Take the files that no flag names from these variables of the source's own tools. Raises a usage error."""
+        if all(url.lower().startswith("http://") for url in self.urls):  # the shell may have them for another server
+            return self
+        source = self
+        if not self.ca and os.environ.get(ca):
+            source = replace(source, ca=Path(os.environ[ca]), ca_option=ca)
+        if not self.cert and os.environ.get(cert):
+            cert_file = os.environ[cert]
+            source = replace(source, cert=Path(cert_file), key=Path(os.environ.get(key) or cert_file), cert_option=cert)
+        if source is not self:
+            with as_usage_error(SourceUnavailable):
+                source.tls_context()
+        return source
 
     def complete_urls(
         self, *, has_credential: bool, tls_variable: str = "", default_port: int = DEFAULT_PORT
@@ -104,7 +122,8 @@ class SourceOptions:
 
     def tls_context(self) -> ssl.SSLContext:
         """Return the context that verifies the source. Raises SourceUnavailable."""
-        files = client_tls.PemFiles(self.ca, self.cert, self.key, "--source-ca ", "--source-cert ", password="")
+        labels = f"{self.ca_option} ", f"{self.cert_option} "
+        files = client_tls.PemFiles(self.ca, self.cert, self.key, *labels, password="")
         try:
             return client_tls.context_of(files)
         except OSError as error:

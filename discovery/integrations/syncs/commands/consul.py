@@ -50,6 +50,7 @@ def connect(source: SourceOptions) -> ConsulClient:
     """Return a client for the Consul cluster that the options name."""
     if not source.urls:
         raise click.UsageError("--source is required, as in --source http://10.0.0.1:8500")
+    source = source.with_variables("CONSUL_CACERT", "CONSUL_CLIENT_CERT", "CONSUL_CLIENT_KEY")
     has_token = any((source.token_file, os.environ.get(TOKEN_FILE_VARIABLE), os.environ.get(TOKEN_VARIABLE)))
     urls = source.complete_urls(has_credential=has_token, tls_variable=_tls_variable())
     with as_usage_error(SourceUnavailable), as_usage_error(user_files.InvalidFile, prefix="Consul token file "):

@@ -16,12 +16,14 @@ lazy from discovery.integrations.syncs.etcd.convert import Layout, root_of
 PORT: Final = 2379
 
 
-def _urls(source: shared.SourceOptions, *, has_login: bool) -> list[str]:
-    """Return the URLs of the members."""
+def _with_variables(source: shared.SourceOptions) -> shared.SourceOptions:
+    """Complete the options with the variables of etcdctl."""
     given = source.urls or inputs.comma_list(os.environ.get("ETCDCTL_ENDPOINTS", "")) or ["127.0.0.1"]
     if any("@" in url for url in given):
         raise click.UsageError("--source must not contain a login; use --source-user and --source-password-file")
-    return dataclasses.replace(source, urls=tuple(given)).complete_urls(has_credential=has_login, default_port=PORT)
+    return dataclasses.replace(source, urls=tuple(given)).with_variables(
+        "ETCDCTL_CACERT", "ETCDCTL_CERT", "ETCDCTL_KEY"
+    )
 
 
 def _validate_domain(ctx: click.Context, param: click.Parameter, value: str) -> str:
@@ -96,5 +98,6 @@ def etcd(
     password = os.environ.get("ETCDCTL_PASSWORD") or (password if source_user in ("", user) else "")
     login = shared.login_source(source_user or user, source_password_file, password)
     layout = Layout(root_of(prefix, domain), None if namespace_from_key else namespace)
-    urls = _urls(source, has_login=bool(source_user or user))
+    source = _with_variables(source)
+    urls = source.complete_urls(has_credential=bool(source_user or user), default_port=PORT)
     shared.run("etcd", name, EtcdAdapter(urls, layout, source.tls_context, login), common)

@@ -17,7 +17,7 @@ def urls(monkeypatch, tmp_path):
     monkeypatch.setattr(consul, "ConsulClient", lambda urls, *_: urls)
 
     def choose(source, files, variables):
-        for name in ("CONSUL_HTTP_TOKEN", "CONSUL_HTTP_TOKEN_FILE", "CONSUL_HTTP_SSL"):
+        for name in ("CONSUL_HTTP_TOKEN", "CONSUL_HTTP_TOKEN_FILE", "CONSUL_HTTP_SSL", "CONSUL_CACERT"):
             monkeypatch.setenv(name, variables.get(name, ""))
         return consul.connect(SourceOptions((source,), **{name: Path(file) for name, file in files.items()}))
 

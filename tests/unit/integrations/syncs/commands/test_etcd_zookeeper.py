@@ -8,6 +8,7 @@ from click.testing import CliRunner
 
 from discovery.integrations.syncs.commands import common, etcd, zookeeper
 from discovery.integrations.syncs.etcd.convert import Layout
+from harness.cluster.certificates import Authority
 
 
 @pytest.fixture
@@ -61,6 +62,35 @@ def test_invalid_options_exit_with_status_2(invoke, line, text):
     result, _ = invoke(line)
     assert (result.exit_code, text in " ".join(result.output.split())) == (2, True), result.output
     assert "secret" not in result.output
+
+
+@pytest.fixture
+def pem(tmp_path):
+    return Authority(tmp_path / "certificates").files("client", "127.0.0.1")
+
+
+def test_etcd_takes_its_certificates_from_the_variables_of_etcdctl(invoke, pem):
+    variables = {"ETCDCTL_CACERT": pem.ca, "ETCDCTL_CERT": pem.cert, "ETCDCTL_KEY": pem.key}
+    _, (urls, _, context, _) = invoke("etcd --source a", **variables)
+    assert urls == ["https://a:2379"]
+    assert context().current().cert_store_stats()["x509_ca"] == 1
+
+
+def test_flag_for_tls_precedes_its_variable(invoke, pem):
+    result, _ = invoke(f"etcd --source-ca {pem.ca}", ETCDCTL_CACERT="absent")
+    assert result.exit_code == 0, result.output
+
+
+def test_variable_for_tls_is_not_meant_for_a_source_with_http(invoke):
+    _, (urls, *_) = invoke("etcd --source http://a:2379", ETCDCTL_CACERT="absent")
+    assert urls == ["http://a:2379"]
+
+
+@pytest.mark.parametrize("variable", ["ETCDCTL_CACERT", "ETCDCTL_CERT"])
+def test_error_names_the_variable_of_a_missing_file(invoke, variable):
+    result, _ = invoke("etcd", **{variable: "absent"})
+    assert result.exit_code == 2
+    assert f"{variable} absent" in " ".join(result.output.split())
 
 
 def test_etcd_reads_the_variables_of_etcdctl(invoke):
