@@ -24,8 +24,10 @@ _REST: Final = "read:system/cluster"  # stands for what belongs to no service, s
 _DECIDE_ABOUT_KEYS: Final = (ALL_KEYS, "register", "operate", AGENT_RULE)
 
 
-def to_store(rules: Sequence[str]) -> tuple[str, ...]:
-    """Return the stored form of a user's rules."""
+def to_store(rules: Sequence[str], previous: Sequence[str] = ()) -> tuple[str, ...]:
+    """Return the stored form of a user's rules. If they only repeat the ``previous`` stored ones, those stay."""
+    if added_by_upgrade(previous) and set(rules) == set(as_written(previous)):
+        return tuple(previous)
     stored: list[str] = []
     for rule in rules:
         permission, condition = _split(rule)
@@ -48,6 +50,8 @@ def as_written(stored: Iterable[str]) -> tuple[str, ...]:
         permission, condition = _split(rule)
         if permission == _REST and written[-1:] == [_ALL_SERVICES + condition]:
             written[-1] = READ + condition
+        elif permission == _REST and _ALL_SERVICES + condition in written:  # a login has dropped the repeated rule
+            written.append(READ + condition)
         else:
             written.append(rule)
     return tuple(written)

@@ -70,8 +70,8 @@ def keys_condition(stored: Sequence[Issuer]) -> Condition | None:
         return None
     what = f"has login rules that kept the right to read every key in an upgrade (issuer {brief(names, _NAMES_MAX)})"
     remedy = (
-        "repeat `discovery issuers add` with the settings in `discovery issuers list`, but without read:key:*. "
-        "If the workloads read keys, add a rule with read:key:PREFIX*"
+        "repeat `discovery issuers add` with the settings in `discovery issuers list`, but with read:* in place of "
+        "read and read:key:*. If the workloads read keys, add a rule with read:key:PREFIX*"
     )
     return Condition("login_keys", what, remedy, "advice")
 

@@ -139,9 +139,11 @@ async def put_issuer(call: Call) -> web.StreamResponse:
     _check_rules(new, issuers.find(call.store, new.name))
     key_set = await _keys(new, issuers.find(call.store, new.name))
     written = ",".join(new.allow)
-    new = msgspec.structs.replace(new, keys=key_set.keys, allow=stored_rules.to_store(new.allow))
 
     old = issuers.find(call.store, new.name)  # it may have changed while the keys were loaded
+    # A rotation of the issuer's keys repeats its rules, and must not take a permission from its workloads.
+    allow = stored_rules.to_store(new.allow, old.allow if old else ())
+    new = msgspec.structs.replace(new, keys=key_set.keys, allow=allow)
     if old is None and len(issuers.find_all(call.store)) >= limits.ISSUERS_MAX:
         raise Conflict(f"the cluster already trusts {limits.ISSUERS_MAX} issuers; remove one first")
     withdrawn = issuers.withdrawn(old, new) if old else ()

@@ -786,3 +786,29 @@ async def test_keys_are_not_taken_from_an_untrusted_or_slow_server(operator, key
     monkeypatch.setattr(key_urls, "TIMEOUT_S", 0.1)
     key_server.delay_s = 5
     assert "no response" in (await trust(operator, **key_server.settings)).json["detail"]
+
+
+# The rule read
+
+
+@pytest.mark.parametrize(
+    ("allow", "granted"),
+    [
+        ([RULE, "read if sub=*"], {"read", "read:key:*"}),
+        (["read if sub=*", RULE, "read:key:app/* if sub=*"], {"read", "read:key:app/*"}),
+        (["read:* if sub=*", RULE], {"read:*"}),
+    ],
+)
+async def test_earlier_read_keeps_its_keys_until_the_rules_change(node, operator, registry, allow, granted):
+    earlier = replace(issuers.find(registry.store, "ci"), allow=("read if sub=*", RULE))
+    registry.apply(Put(issuers.PREFIX + "ci", msgspec.json.encode(earlier)))
+    rotated = Signer()
+    assert (await trust(operator, allow=allow, keys=rotated.jwks)).status == 200
+    rules = (await log_in(node, rotated.sign())).json["allow"]
+    assert {rule for rule in rules if rule.startswith("read")} == granted
+
+
+async def test_read_is_granted_beside_another_rule_for_all_services(node, operator):
+    await trust(operator, allow=["read:* if sub=*", RULE, "read if sub=* and aud=*"])
+    token = (await log_in(node)).json["token"]
+    assert (await node.request("GET", "/api/v1/whoami", headers=bearer(token))).json["everywhere"] == ["read"]
