@@ -318,16 +318,13 @@ class EdgeAuthorizer(Authorizer):
 
     @property
     def checks_reads(self) -> bool:
-        """Whether some reads, besides that of the feed, need a token."""
+        """Whether some reads need a token."""
         return self._edge.anonymous in acl.HIDES_KEYS
 
     async def authorize(self, call: Call, endpoint: Endpoint) -> None:
         """Authorize the request if the cluster may require a token for it. Raises Unauthorized, Forbidden."""
-        is_feed = endpoint.scope == "edge"
-        if self.checks_reads or (is_feed and self.policy == "read"):
+        if self.checks_reads:
             await super().authorize(call, endpoint)
-        elif is_feed:
-            call.access = acl.ANONYMOUS["register"]  # so that :meth:`recheck` tells it from other reads
 
     async def authenticate(self, text: str) -> Access:
         """Return the permissions of a token under the cluster's current policy. Raises Unauthorized, Unavailable."""

@@ -6,7 +6,7 @@ import msgspec
 from aiohttp import web
 
 from discovery.api.request.context import Call
-from discovery.api.request.token_access import require_agent, require_follower
+from discovery.api.request.token_access import require_agent, require_edge
 from discovery.api.schema import codec, requests
 from discovery.api.schema.types import TEXT, Body, Field, Kind, list_of
 from discovery.base.errors import Forbidden, Unavailable
@@ -28,7 +28,7 @@ async def post(call: Call) -> web.StreamResponse:
     """Get the complete definitions of checks that an edge runs. Only that edge sends this."""
     name = requests.label("name", call.parameters["name"])
     require_agent(call, name)
-    require_follower(call.access)  # a rule such as operate:* also covers the agents, but is meant for a sync
+    require_edge(call.access)  # a rule such as operate:* also covers the agents, but is meant for a sync
     if call.registry.is_member(name):  # a shared token speaks for any name
         raise Forbidden(f"{name} is a node, and the secrets of its checks stay on the nodes")
     fields = BODY.read(call.body)

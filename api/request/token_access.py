@@ -100,7 +100,20 @@ def speaks_for(access: Access, agent: str | None) -> bool:
 
 
 def require_follower(access: Access) -> None:
-    """Check that a client may get what only edges need: the feed and the secrets of checks. Raises Forbidden."""
+    """Check that a client may read the feed. Raises Forbidden.
+
+    An edge that is no agent follows with the earlier meaning of ``read``, from its token or from ``http.anonymous``.
+    It runs no checks, and gets no secrets.
+    """
+    if isinstance(access, TokenAccess) and stored_rules.added_by_upgrade(access.token.rules):
+        return
+    without_token = access.anonymous if isinstance(access, TokenAccess) else access
+    if without_token is not acl.ANONYMOUS["read"]:
+        require_edge(access)
+
+
+def require_edge(access: Access) -> None:
+    """Check that a client has all the permissions of an edge's token. Raises Forbidden."""
     may_have_keys = isinstance(access, EdgeAccess) or access.allows("read", acl.ALL_KEYS)
     if not (access.allows("read") and speaks_for(access, None) and may_have_keys):
         raise Forbidden(

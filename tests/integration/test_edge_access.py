@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from discovery.base.feature_levels import LEVEL
 from harness.cluster.certificates import Authority
 from harness.cluster.edges import Edge, running_edge
 from harness.cluster.nodes import HttpResponse, Node, bearer, running_node
@@ -57,6 +58,21 @@ def test_edge_is_closed_like_its_cluster_and_lends_no_permission(tmp_path: Path)
             node.restart()
             eventually(lambda: edge.request("GET", SECRET).body == b"password", what="anonymous reads")
             check_agent_permission(node, edge, file)
+
+
+def test_edge_without_a_token_follows_a_cluster_that_lets_anybody_read_and_is_no_agent(tmp_path: Path) -> None:
+    with (
+        running_node(tmp_path / "nodes", options=["--http-anonymous", "read"]) as node,
+        running_edge(tmp_path / "edges", [node.url]) as edge,
+    ):
+        app = bearer(node.create_token("app", "register:default"))
+        path = "namespaces/default/services/web/instances/a"
+        assert node.request("PUT", path, {"address": "10.0.0.7"}, headers=app).status == 201
+        eventually(lambda: edge.query("web.default").answers == ("10.0.0.7",), 60, "the instance at the edge")
+        assert edge.request("GET", "feed", headers={"X-Registry-Level": str(LEVEL)}).status == 200  # for a chain
+        refusal = edge.request("PUT", "/v1/agent/service/register", {"Name": "db"}, headers=app)
+        assert refusal.status == 403
+        assert b"system/agents" in refusal.body
 
 
 def test_edge_follows_over_https_with_a_token(tmp_path: Path) -> None:

@@ -120,7 +120,8 @@ def test_tokens_and_login_rules_of_the_previous_release_keep_their_keys(tmp_path
         node.install(ROOT).start().wait_ready()
         assert reads_keys(node, old) == [True, True]
         assert node.request("GET", "whoami", token=old).json()["allow"] == ["read", "read:key:*"]
-        assert feed_status(node, old) == 403
+        assert feed_status(node, old) == 200  # it may be the token of an edge that is no agent
+        trust(node, "ci", "read if sub=*")  # as for a rotation of the issuer's keys
         assert reads_keys(node, log_in(node)["token"]) == [True, True]
         login, token = sorted(finding["what"] for finding in advice(*flags))[::-1]
         assert token.endswith(": prometheus")
@@ -134,8 +135,9 @@ def test_tokens_and_login_rules_of_the_previous_release_keep_their_keys(tmp_path
         assert feed_status(edge, new) == 403
 
         run_cli("tokens", "change", "prometheus", "--allow", "read:*", *flags)
-        trust(node, "ci", "read if sub=*")
+        trust(node, "ci", "read:* if sub=*")
         assert reads_keys(node, old) == [False, False]
+        assert feed_status(node, old) == 403
         assert reads_keys(node, log_in(node)["token"]) == [False, False]
         eventually(lambda: advice(*flags) == [], WAIT_S, "the end of the advice")
 

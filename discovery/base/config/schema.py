@@ -255,7 +255,7 @@ OPTIONS: Final[tuple[Option, ...]] = (
            "Address of the xDS server for Envoy and for gRPC clients", short="xds"),
     Option("edge.follow", "list", EDGE, "URL", "API URL of a node to follow. At least one is required", short="follow"),
     Option("edge.token_file", "text", EDGE, "FILE",
-           "File with a token that may read everything and, for the edge to be an agent, register system/agents",
+           "File with the edge's token: from `discovery join`, or with the rules read and register:system/agents",
            short="token_file"),
     Option("edge.accept_history", "text", EDGE, "ID",
            "History id of an unrelated cluster to follow, discarding this edge's state. The edge logs the id",

@@ -410,6 +410,22 @@ async def test_feed_has_secrets_only_for_edges_that_cannot_ask(site, token, leve
     assert set(re.findall(r"secret-of-(\w\d)", gzip.decompress(response.body).decode("latin-1"))) == agents
 
 
+async def test_earlier_read_keeps_the_feed_without_secrets_until_it_is_narrowed(site):
+    """The previous release gave such a token to an edge that is no agent."""
+    await report_version(site, "w1", feature_levels.FLOOR_RELEASE)
+    await register_with_secret(site, "w1")
+    await site.create("earlier", "read")
+    level = {edge_frames.LEVEL_HEADER: str(feature_levels.FLOOR)}
+    response = await site.send("earlier", "GET", "/api/v1/feed", headers=level)
+    assert response.status == 200
+    assert b"secret-of" not in gzip.decompress(response.body)
+    wanted = {"history": "h1", "records": []}
+    assert (await site.send("earlier", "POST", "/api/v1/agents/w1/checks/secrets", wanted)).status == 403
+
+    await site.send("admin", "POST", "/api/v1/tokens/earlier/rules", {"allow": ["read", "read:key:*"]})
+    assert (await site.send("earlier", "GET", "/api/v1/feed", headers=level)).status == 403
+
+
 async def test_shared_token_does_not_get_the_secrets_of_a_node(site):
     response = await site.send("shared", "POST", "/api/v1/agents/n1/checks/secrets", {"history": "h1", "records": []})
     assert response.status == 403

@@ -155,7 +155,7 @@ def check_key_readers(facts: ClusterFacts) -> Iterator[Finding]:
         what = f"has {count} that kept the right to read every key in an upgrade: {', '.join(names)}"
         remedy = (
             "run `discovery tokens change NAME` with the rules in `discovery tokens list`, but without read:key:*. "
-            "If its program reads keys, add --allow 'read:key:PREFIX*'"
+            "If its program reads keys, add --allow 'read:key:PREFIX*'; for an edge, add --allow register:system/agents"
         )
         yield Finding("advice", "", what, remedy)
 
