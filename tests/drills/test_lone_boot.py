@@ -93,6 +93,7 @@ def test_neither_copy_gets_calls_if_the_cluster_names_another_host(shop):
     shop.shut_down(is_orderly=False)
     boot(n3)
     assert "--local" in eventually(lambda: n3.machine.shell("discovery service promote db.shop --host n3").stderr)
+    eventually(lambda: "promote db.shop --local" in first_finding(n3, "status")["remedy"], TIMEOUT_S, "the advice")
 
     n3.run("discovery service promote db.shop --local --yes")
 

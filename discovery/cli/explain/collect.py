@@ -677,8 +677,9 @@ class Collector:
 
     def _service_names(self, namespaces: list[str]) -> None:
         own = self._facts.target.namespace
+        swapped = self._facts.target.service
         related = (*environments.variants(own, namespaces), *target.similar(own, namespaces))
-        likely = [name for name in (own, *related, catalog_names.NAMESPACE) if name in namespaces]
+        likely = [name for name in (own, swapped, *related, catalog_names.NAMESPACE) if name in namespaces]
         local = [name for name in dict.fromkeys([*likely, *namespaces]) if not sites.is_mirror(name)]
         for namespace in local[:NAMESPACES_SEARCHED_MAX]:
             limit = limits.LIST_LIMIT_MAX if namespace == own else limits.LIST_LIMIT_DEFAULT

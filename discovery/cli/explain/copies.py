@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from discovery.base.model import REPLICATED
+from discovery.base.model import REPLICATED, Handover, contenders, in_force
 lazy from discovery.api.schema.responses.projects import ServiceHosts
 
 STILL_RUNS: Final = "An inactive copy keeps running its own work, and its host and its published ports still reach it."
@@ -27,13 +27,24 @@ def describe(service: ServiceHosts) -> str:
     return ", ".join(described) or "none"
 
 
-def ways_out(namespace: str, service: str, host: str, *, has_active_copy: bool) -> str:
+def is_undecided(active_host: str | None) -> bool:
+    """Return whether every copy is inactive, during a promotion or a dispute."""
+    return bool(contenders(active_host) or Handover.of(in_force(active_host)))
+
+
+def _promotion(name: str, host: str, has_leader: bool) -> str:
+    if has_leader:
+        return f"`discovery service promote {name} --host {host}`"
+    return f"`discovery service promote {name} --local` on {host} as root, once the other copies are down"
+
+
+def ways_out(namespace: str, service: str, host: str, *, has_active_copy: bool, has_leader: bool) -> str:
     """Return what an operator can do with an inactive copy.
 
     That is never a removal: a real primary whose standby or empty twin has started first looks just like a mistake.
     """
     name = f"{service}.{namespace}"
-    promote = f"`discovery service promote {name} --host {host}`"
+    promote = _promotion(name, host, has_leader)
     if not has_active_copy:
         return f"start it on the active host or, if the copy on {host} has the data and takes writes, run {promote}"
     return (

@@ -266,6 +266,11 @@ def _sentences(*texts: str) -> str:
     return " ".join([*(f"{text.removesuffix('.')}." for text in leading), last])
 
 
+def _is_swapped(facts: Facts) -> bool:
+    """Return whether the user has written NAMESPACE.SERVICE."""
+    return f"{facts.target.service}/{facts.target.namespace}" in facts.known_names
+
+
 def _similar(facts: Facts) -> list[str]:
     """Return the existing names that the user may have meant, in a form that this command accepts."""
     target = facts.target
@@ -273,6 +278,8 @@ def _similar(facts: Facts) -> list[str]:
         return [f"{name}.{target.kind}.{target.consul_zone}" for name in similar(target.subject, facts.known_names)]
     if not facts.service_missing:
         return []
+    if _is_swapped(facts):
+        return [f"{target.namespace}.{target.service}"]
     by_service: dict[str, list[str]] = {}
     for path in facts.known_names:
         by_service.setdefault(path.partition("/")[2], []).append(path)
@@ -471,7 +478,9 @@ def _no_instances(facts: Facts, guess: str) -> Finding:
             has_only_address = facts.service.revision == 0
             state = "has no instances" if has_only_address else "has settings, but no instances"
         remedy = f"{guess}To register an instance: {register}"
-        if is_in_project:
+        if guess and _is_swapped(facts):
+            remedy = f"{guess}A name is SERVICE.NAMESPACE, or NAMESPACE/SERVICE."
+        elif is_in_project:
             remedy = guess + start
         elif any(each.name == "container_labels" for raised in facts.conditions.values() for each in raised):
             remedy = f"{guess}If it is a container, read the log on its host ({_LOG}). Otherwise, run: {register}"
@@ -598,9 +607,12 @@ def _about_instances(facts: Facts, reports: list[InstanceReport], resolves: bool
         instance = next(each for each in facts.instances if each.id == first.id)
         if cause == "inactive":
             names = (instance.namespace, instance.service, instance.host or "HOST")
-            if instance.priority and instances.has_active(facts):
+            has_active = instances.has_active(facts)
+            if instance.priority and has_active:
                 continue  # a standby
-            remedy = f"Remedy: {copies.ways_out(*names, has_active_copy=instances.has_active(facts))}."
+            if copies.is_undecided(facts.active_host):
+                continue  # the finding about the active host covers all copies
+            remedy = f"Remedy: {copies.ways_out(*names, has_active_copy=has_active, has_leader=facts.has_leader)}."
         elif kinds := [kind for kind in instance.holds or () if kind != "weight"]:
             remedy = "Run: " + " && ".join(holds.end_command(kind, instance) for kind in kinds)
         elif cause in ("draining", "maintenance") and instance.status_reported:

@@ -90,7 +90,7 @@ def about_lone_host(facts: Facts) -> Iterator[Finding]:
     for host, raised in facts.conditions.items():
         for condition in (each for each in raised if each.name == AWAITS_ROLE):
             if name in condition.what.replace(",", " ").split():
-                message = f"{host} has booted without a leader, so it cannot tell whether its copy is still active."
+                message = f"{host} has booted without a leader, so it cannot tell which copy is active."
                 remedy = (
                     "Bring back enough nodes for a leader. If the other copies are down and this one has the data, "
                     f"run `discovery service promote {name} --local` on {host} as root."
@@ -337,8 +337,11 @@ def _about_neighbor(facts: Facts, caller: _Caller) -> Finding | None:
         if has_active and facts.service_address:
             message = f"{start}, with an inactive copy, so the kernel forwards the call to the active host."
             return Finding("note", "local_container", message, "")
-        if not (has_active and all(each.priority for each in neighbors)):
-            ways = copies.ways_out(target.namespace, target.service, host.name, has_active_copy=has_active)
+        if copies.is_undecided(facts.active_host):
+            remedy = ""  # the finding about the active host has it
+        elif not (has_active and all(each.priority for each in neighbors)):
+            copy = (target.namespace, target.service, host.name)
+            ways = copies.ways_out(*copy, has_active_copy=has_active, has_leader=facts.has_leader)
             remedy = f"Remedy: {ways}."
         elif facts.is_bare_in_project:  # a standby is meant to stay
             remedy = f"Call {target.service}.{group.project}, which leads to the active host."

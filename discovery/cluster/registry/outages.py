@@ -7,7 +7,7 @@ from typing import Final, Literal
 import msgspec
 
 from discovery.base import limits
-from discovery.base.model import DRILL_NAMESPACE, OWN_SERVICE, STATUSES, Instance
+from discovery.base.model import DRILL_NAMESPACE, OWN_SERVICE, STATUSES, Handover, Instance, contenders, in_force
 from discovery.base.naming import sites
 from discovery.cluster.store import Store
 from discovery.cluster.store.tables.catalog import ServiceState
@@ -61,6 +61,11 @@ def _ids_by_service(instances: Iterable[Names]) -> dict[tuple[str, str], list[st
     return ids
 
 
+def _has_no_active_host(service: ServiceState) -> bool:
+    active_host = None if service.record is None else in_force(service.record.spec.active_host)
+    return bool(contenders(active_host) or Handover.of(active_host))
+
+
 class Survey:
     """The number of services in each state, and the health of the worst ``limits.SURVEY_SERVICES_MAX``.
 
@@ -105,6 +110,8 @@ class Survey:
         if loss or suspects or "not_ready" in counts:
             serves_unready = service.record is not None and service.record.spec.publish_not_ready
             state = "degraded" if counts["ready"] or (serves_unready and "not_ready" in counts) else "down"
+        if state == "drained" and _has_no_active_host(service):  # nobody has asked for that, and every call fails
+            state = "down"
         loop = crashes if crashes is not None and crashes.is_loop(self._now_ms) else None
         if loop and state == "ok":
             state = "degraded"

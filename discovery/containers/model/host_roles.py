@@ -5,6 +5,7 @@ from collections.abc import Iterable, Iterator, Mapping
 import msgspec
 from msgspec.structs import replace
 
+from discovery.base.model import REPLICATED
 from discovery.base.naming.environments import namespace_in
 from discovery.base.traffic.projects import ContainerService
 from discovery.base.traffic.roles import Role, RoleRequest, Roles
@@ -20,6 +21,7 @@ class HostRoles(msgspec.Struct, frozen=True):
         unverified: its other services in shared projects. A second copy may have been started and promoted meanwhile,
             so they wait too, but only briefly.
         taken: those that an operator has promoted here without the cluster, until the cluster has recorded that.
+        is_alone: it has booted while another host was active for a service, and no leader has responded since.
     """
 
     cluster: Roles = Roles()
@@ -29,6 +31,7 @@ class HostRoles(msgspec.Struct, frozen=True):
     doubted: tuple[str, ...] = ()
     unverified: tuple[str, ...] = ()
     taken: tuple[str, ...] = ()
+    is_alone: bool = False
 
     def in_boot(self, boot: str) -> HostRoles:
         """Return the roles at the start of a process."""
@@ -36,7 +39,10 @@ class HostRoles(msgspec.Struct, frozen=True):
             return self
         doubted = {*self.doubted, *self.cluster.contested, *self.taken}
         unverified = set(filter(self._can_move_away, self.cluster.active_hosts)) - doubted
-        return replace(self, boot=boot, doubted=tuple(sorted(doubted)), unverified=tuple(sorted(unverified)))
+        is_alone = any(host not in (self.host, REPLICATED) for host in self.cluster.active_hosts.values())
+        return replace(
+            self, boot=boot, doubted=tuple(sorted(doubted)), unverified=tuple(sorted(unverified)), is_alone=is_alone
+        )
 
     def _can_move_away(self, name: str) -> bool:
         return self.cluster.active_hosts.get(name) == self.host and self.cluster.is_shared(name.partition("/")[0])
@@ -53,7 +59,13 @@ class HostRoles(msgspec.Struct, frozen=True):
     def confirmed(self, *, has_recorded_taken: bool = True) -> HostRoles:
         """Return the roles once a leader has named the active hosts. The taken services stay until it records them."""
         taken = () if has_recorded_taken else self.taken
-        return replace(self, doubted=tuple(name for name in self.doubted if name in taken), unverified=(), taken=taken)
+        doubted = tuple(name for name in self.doubted if name in taken)
+        return replace(self, doubted=doubted, unverified=(), taken=taken, is_alone=False)
+
+    def withheld(self, running: Iterable[Mapping[str, str]]) -> list[str]:
+        """Return the services whose copies here get no calls, and that no leader has spoken of since the boot."""
+        inactive = (self._name(labels) for labels in running if self.is_alone and self.of(labels) == "inactive")
+        return sorted({*self.doubted, *inactive})
 
     @property
     def served_alone(self) -> tuple[str, ...]:

@@ -1,6 +1,7 @@
 """Rules about the hosts of Compose projects, and the copies of their services. No I/O."""
 
 from collections.abc import Collection, Iterator
+from typing import Final
 
 from discovery.api.schema.responses.projects import ServiceHosts
 from discovery.base.model import Handover, contenders, in_force
@@ -9,16 +10,27 @@ from discovery.cli.explain import copies
 from discovery.cli.explain.cluster.facts import ClusterFacts, Finding
 from discovery.cli.explain.obstacles import Fleet
 
+_OF_TRACKING: Final = ("tracker", "overlay", "engine")  # names of conditions
+
 
 def check_copies(facts: ClusterFacts) -> Iterator[Finding]:
     """Report the services that are on several hosts, although nobody has said so."""
     failed = {agent.name for agent in facts.agents if agent.status != "alive"}  # those are reported anyway
     unfenced = set(Fleet(facts.agents).only_tracking())
     for service in facts.projects.services if facts.projects else ():
-        yield from _check_service(service, failed, unfenced)
+        yield from _check_service(facts, service, failed, unfenced)
 
 
-def _check_service(service: ServiceHosts, failed: Collection[str], unfenced: Collection[str]) -> Iterator[Finding]:
+def _may_hide_containers(facts: ClusterFacts, host: str | None) -> bool:
+    """Return whether a host has a problem that can keep a running container from being registered."""
+    raised = [each for node in facts.reachable if node.id == host for each in node.conditions]
+    raised += [each for agent in facts.agents if agent.name == host for each in agent.conditions]
+    return any(each.name in _OF_TRACKING and each.kind == "problem" for each in raised)
+
+
+def _check_service(
+    facts: ClusterFacts, service: ServiceHosts, failed: Collection[str], unfenced: Collection[str]
+) -> Iterator[Finding]:
     name = f"{service.name}.{service.namespace}"
     if service.is_unconfirmed:
         what = (
@@ -44,12 +56,18 @@ def _check_service(service: ServiceHosts, failed: Collection[str], unfenced: Col
         host = copy.host
         if host in failed or copy.role not in ("inactive", "standby"):
             continue
-        remedy = copies.ways_out(service.namespace, service.name, host, has_active_copy=is_running)
+        remedy = copies.ways_out(
+            service.namespace, service.name, host, has_active_copy=is_running, has_leader=facts.has_leader
+        )
         if not host:
             what = (
                 f"has instances of {name} without a host, which get no calls because {active_host} is its active host"
             )
             yield Finding("problem", "", what, "register them with the name of their host")
+        elif not is_running and _may_hide_containers(facts, active_host):
+            what = f"has a copy of {name} that gets no calls. That on the active host {active_host} is not registered"
+            remedy = f"first correct the problems of {active_host}, because its copy may still run and take calls"
+            yield Finding("problem", host, what, remedy)
         elif not is_running:
             kind = "a standby" if copy.role == "standby" else "an inactive copy"
             what = f"has {kind} of {name}, which gets no calls although none runs on the active host {active_host}"

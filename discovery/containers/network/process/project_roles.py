@@ -63,6 +63,7 @@ class ProjectRoles:
         self._wanted: set[RoleRequest] = set()
         self._sent: set[RoleRequest] = set()  # those of them that have had a response, or have failed
         self._without_primary: list[str] = []
+        self._running: Collection[Mapping[str, str]] = ()
         self._started_s = time.monotonic()
         self._error = ""
         self._refusal = ""  # of the taken services
@@ -82,6 +83,7 @@ class ProjectRoles:
 
     def follow(self, running: Collection[Mapping[str, str]]) -> None:
         """Ask for what the containers with these labels lack."""
+        self._running = running
         self._without_primary = sorted(set(filter(None, map(self.saved.value.awaited_primary, running))))
         wanted = set(filter(None, map(self.saved.value.request_for, running)))
         if wanted != self._wanted:
@@ -98,8 +100,8 @@ class ProjectRoles:
         """Yield the services that wait for the cluster."""
         yield from self.saved.conditions
         roles = self.saved.value
-        if roles.doubted and self._error:
-            yield _awaits_role([_dotted(name) for name in roles.doubted])
+        if self._error and (withheld := roles.withheld(self._running)):
+            yield _awaits_role([_dotted(name) for name in withheld])
         if self._refusal:
             what = f"cannot tell the cluster of its `promote --local`: {self._refusal}"
             yield Condition(CONDITION, what, "if you have removed that container, create it again there")
@@ -182,7 +184,7 @@ def _dotted(name: str) -> str:
 
 
 def _awaits_role(names: list[str]) -> Condition:
-    what = f"has reached no leader since its boot, so it does not serve {brief(names)}, which may have moved meanwhile"
+    what = f"has reached no leader since its boot, so it does not serve {brief(names)}, which may be active elsewhere"
     remedy = (
         "start more nodes, or restore this host's contact with them, so that a leader confirms its role. If the other "
         f"copies are down and this one has the data, run `discovery service promote {names[0]} --local` here as root"

@@ -10,6 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from discovery.api.handlers import promotion
+from discovery.api.schema.responses.projects import CopyView, ProjectList, ServiceHosts
 from discovery.base import feature_levels, limits
 from discovery.base.command import Deregister, Put, Revoke, SetService, Stage, Switch
 from discovery.base.model import Instance, Service
@@ -18,12 +19,14 @@ from discovery.base.reserved_keys.agents import SETTINGS_KEY, ClusterSettings, l
 from discovery.base.traffic import reach
 from discovery.base.traffic.projects import CallerGroup, ContainerService, PrivateContainer
 from discovery.base.traffic.roles import Project, Roles
+from discovery.cli.explain.cluster.projects import check_copies
 from discovery.cluster.registry import handovers
 from discovery.cluster.registry.agent_contacts import Lag
 from discovery.cluster.registry.agent_directory import AgentDirectory
 from discovery.cluster.registry.projects import Projects
 from discovery.cluster.store import Store
 from discovery.daemon.edge.remembered_hosts import RememberedHosts
+from discovery.daemon.frontend import container_link
 from discovery.daemon.node import project_keeper
 from harness.fakes.container_hosts import DOCKER, host
 
@@ -531,6 +534,51 @@ async def test_takeover_by_another_host_stops_both_copies_until_a_promotion(two_
     await two_databases.text(*command_in(problem, "promote")[:-1], "h2")
 
     assert served(two_databases) == ["h2"]
+
+
+@pytest.mark.parametrize("arguments", ["db.shop", "db.shop:80 --from web.shop", "db --from web.shop"])
+async def test_explain_favors_no_copy_in_a_dispute(two_databases, arguments):
+    await report_takeover(two_databases, "h2")
+
+    findings = (await two_databases.explain(*arguments.split(), code=1))["findings"]
+
+    assert [each for each in findings if "compare the data" in each["remedy"]]
+    assert [each for each in findings if "--host h" in each["remedy"]] == []
+
+
+async def test_disputed_service_is_down(two_databases):
+    await report_takeover(two_databases, "h2")
+
+    [outage] = (await two_databases.client.request("GET", "/api/v1/outages")).json["services"]
+
+    assert outage["state"] == "down"
+
+
+async def test_promotion_with_swapped_names_suggests_the_right_order(two_databases):
+    refusal = await two_databases.text("service", "promote", "shop.db", "--host", "h2", code=1)
+
+    assert "Did you mean db.shop?" in refusal.stderr
+    assert "discovery register" not in refusal.stderr
+
+
+def about_lone_standby(leader, *conditions):
+    """Return the finding about a standby on h2, while nothing is registered on the active host h1."""
+    db = ServiceHosts("shop", "db", "h1", False, [CopyView("h1", "active", None), CopyView("h2", "standby", "ready")])
+    h1 = SimpleNamespace(id="h1", conditions=conditions)
+    facts = SimpleNamespace(agents=(), reachable=[h1], projects=ProjectList([], [db]), has_leader=bool(leader))
+    [finding] = check_copies(facts)
+    return finding
+
+
+def test_status_suggests_no_promotion_that_needs_a_missing_leader():
+    assert "promote db.shop --local` on h2" in about_lone_standby(leader="").remedy
+
+
+def test_status_does_not_take_a_silent_container_process_for_a_stopped_primary():
+    finding = about_lone_standby("h1", container_link.SILENT_OVERLAY)
+
+    assert "none runs" not in finding.what
+    assert "service promote" not in finding.remedy
 
 
 @pytest.mark.parametrize("is_takeover_first", [True, False])

@@ -86,3 +86,21 @@ async def test_refused_takeover_is_repeated_and_holds_up_no_other_service(booted
 
     leader.knows_copy = True
     await until(lambda: not roles.saved.value.taken)
+
+
+async def test_standby_that_boots_alone_names_the_local_promotion_until_a_leader_responds(tmp_path, monkeypatch):
+    monkeypatch.setattr(project_roles, "RETRY_S", 0.001)
+    cluster = Roles("first", 10, True, {"shop": Project()}, {"shop/db": "n1"})
+    saved = SavedCopy(StateFile(tmp_path / "roles", HostRoles(cluster, "n2").in_boot("second")), "")
+    leader = Leader()
+    roles = project_roles.ProjectRoles(leader, saved, lambda: None)
+    roles.follow([DB])
+    task = asyncio.create_task(roles.run())
+
+    [condition] = await until(lambda: list(roles.conditions()))
+    assert condition.name == "awaits_role"
+    assert "promote db.shop --local" in condition.remedy
+
+    leader.roles = cluster
+    await until(lambda: not list(roles.conditions()))
+    task.cancel()
