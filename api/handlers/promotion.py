@@ -103,7 +103,8 @@ async def _finish(call: Call, first_step: ServiceRecord) -> ServiceRecord:
     late = handovers.late_hosts(first_step, lags) or begun.fencing  # a report may have arrived since
     raise Conflict(
         f"{brief(late)} has not confirmed that its copy of {name} refuses calls, so the promotion was undone. "
-        "Correct what `discovery status` reports there, or make sure that the copy is down and repeat this with --force"
+        "Its container process may be stopped or overloaded while the copy still takes calls: see `discovery status`, "
+        "and repeat this. Add --force only once you have made sure that the copy is down"
     )
 
 

@@ -26,6 +26,10 @@ DISK_REMEDY: Final = (
     "free space without deleting the node's own files, or check the disk (dmesg). Start the node if it exited"
 )
 SPACE_REMEDY: Final = "free space in its data directory, but do not delete the daemon's own files; it resumes by itself"
+_DIRECTORY_REMEDY: Final = (
+    "keep cleanup jobs out of its data directory. If this lasts, create that directory for the daemon's user and, "
+    "with the container network, run `discovery overlay add` on it"
+)
 _BACKUP_REMEDY: Final = "backups need a quorum; if it has one, check that the disk of its backups responds"
 
 
@@ -90,6 +94,8 @@ def disk(error: str) -> Condition:
 
 def unsaved(what: str, error: OSError) -> Condition:
     """Return the condition of a file in the data directory that cannot be saved."""
+    if error.errno == errno.ENOENT:
+        return Condition("disk", f"cannot save {what}, because the directory was deleted", _DIRECTORY_REMEDY)
     is_full = error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
     return Condition("disk", f"cannot save {what}: {error.strerror}", SPACE_REMEDY if is_full else DISK_REMEDY)
 

@@ -24,6 +24,7 @@ logger: Final = logging.getLogger(__name__)
 # The supervisor's directory leaves room for socket names of four letters.
 LINK_SOCKET: Final = "news"
 API_SOCKET: Final = "http"
+FOLLOW_S: Final = 1.0
 _HEADER: Final = struct.Struct("!BI")  # the record's place in RECORDS, and the length
 _DECODERS: Final = [msgspec.json.Decoder(Difference[kind]) for kind in RECORDS]  # type: ignore[valid-type]
 
@@ -36,6 +37,14 @@ def short_path(directory: Path) -> Iterator[Path]:
         yield Path("/proc/self/fd", str(descriptor))
     finally:
         os.close(descriptor)
+
+
+async def follow(directory: Path, short: Path) -> None:
+    """Keep a :func:`short_path` leading to a directory that may be deleted and created again, until canceled."""
+    while True:
+        await asyncio.sleep(FOLLOW_S)
+        with contextlib.suppress(OSError), short_path(directory) as current:
+            os.dup2(int(current.name), int(short.name), inheritable=False)
 
 
 class Link:

@@ -103,7 +103,7 @@ import os, sys
 from discovery.cli.daemon import overlay
 loaded = set()
 overlay.lock.acquire = lambda directory: None
-overlay.main.run = lambda directory: loaded.update(sys.modules) or True
+overlay.main.run = lambda *_: loaded.update(sys.modules) or True
 os.execv = lambda *_: print([name for name in sys.modules.keys() - loaded if name.startswith("discovery")])
 overlay.run()
 """

@@ -1,4 +1,8 @@
-"""Keep a record on disk for the next start, without letting a slow or full disk hold up its owner."""
+"""Keep a record on disk for the next start, without letting a slow or full disk hold up its owner.
+
+A file that another program deletes or truncates is written again. Without its roles, for example, a former primary
+would serve after a boot.
+"""
 
 import asyncio
 import contextlib
@@ -9,9 +13,11 @@ from typing import Final
 from discovery.base.conditions import Condition, unsaved
 from discovery.base.system.disk_thread import no_response
 from discovery.base.system.state_file import StateFile
+from discovery.base.system.tasks import wait_for_event
 
 RETRY_S: Final = 1.0
 PROMPT_S: Final = 2.0
+CHECK_S: Final = 1.0
 
 
 class SavedCopy[T]:
@@ -43,7 +49,7 @@ class SavedCopy[T]:
         """Save the latest record until canceled, and once more then."""
         try:
             while True:
-                await self._is_due.wait()
+                await self._wait_until_due()
                 self._is_due.clear()
                 try:
                     await asyncio.to_thread(self._save, durable)
@@ -61,6 +67,13 @@ class SavedCopy[T]:
                 with contextlib.suppress(OSError):  # the loop waits for this thread before it closes
                     await asyncio.shield(asyncio.get_running_loop().run_in_executor(None, self._save, durable))
 
+    async def _wait_until_due(self) -> None:
+        while not self._is_due.is_set():
+            await wait_for_event(self._is_due, CHECK_S)
+            if not self._is_due.is_set() and await asyncio.to_thread(self._file.is_lost):
+                self.is_saved = False
+                return
+
     def _save(self, durable: bool) -> None:
         with self._writing:
             self._file.save(self.value, durable=durable)
@@ -72,6 +85,13 @@ class PromptSaver[T]:
     def __init__(self, file: StateFile[T]) -> None:
         self._file = file
         self._write: asyncio.Future[None] | None = None
+        self._is_lost = False
+
+    async def watch(self) -> None:
+        """Make the next :meth:`save` write the file again whenever it is lost, until canceled."""
+        while True:
+            await asyncio.sleep(CHECK_S)
+            self._is_lost = await asyncio.to_thread(self._file.is_lost)
 
     async def save(self, value: T) -> None:
         """Save a value, unless the file has it.
@@ -80,7 +100,7 @@ class PromptSaver[T]:
             OSError: it was not saved, or the disk hangs. Only the first call that meets a hanging disk waits.
         """
         if self._write is None or self._write.done():
-            if value == self._file.value:
+            if value == self._file.value and not self._is_lost:
                 return
             self._write = asyncio.get_running_loop().run_in_executor(None, self._file.save, value)
             self._write.add_done_callback(lambda write: write.cancelled() or write.exception())  # nobody may wait

@@ -23,7 +23,7 @@ from discovery.base.system.tasks import allow_more_threads, wait_for_event
 from discovery.base.traffic import container_meta
 from discovery.base.traffic.hosts import OVERLAY_INTERFACE
 from discovery.client.async_http import AsyncClient
-from discovery.containers.link import short_path
+from discovery.containers.link import follow, short_path
 from discovery.containers.model import address, desired, resolvers
 from discovery.containers.model.container import Container
 from discovery.containers.model.host_roles import HostRoles
@@ -385,6 +385,7 @@ async def serve(
         daemon = Daemon(path, stop.set, read_options)
         async with asyncio.TaskGroup() as group:
             connection = group.create_task(daemon.run())
+            following = group.create_task(follow(directory, path))
             # Even a process that is stopped at once renews the leases, if its daemon is up.
             await asyncio.wait([daemon.greeting], timeout=GREETING_S_MAX)
             while not (daemon.greeting.done() or stop.is_set()):
@@ -392,3 +393,4 @@ async def serve(
             if daemon.greeting.done():
                 await Tracker(daemon.settings, daemon.client, daemon=daemon, make_network=make_network).run(stop)
             connection.cancel()
+            following.cancel()

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import os
 import socket
 import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping
@@ -29,9 +30,10 @@ from discovery.supervisor.launch import NodeSettings
 OnDoubts = Callable[[Mapping[tuple[str, str, str], PortFinding]], None]
 
 SILENT_S_MAX: Final = 20.0
+STALLED_S: Final = 5.0  # less than a promotion waits, whose error sends the user to `discovery status`
 CALLERS_S_MAX: Final = 5.0  # enough for a restart of the process
 BYE_S_MAX: Final = 2.0
-RETRY_S: Final = 5.0
+CHECK_S: Final = 1.0
 REQUEST_TIMEOUT_S: Final = 2.5
 SHORT_LIVES_MAX: Final = 4  # in a row; an upgrade of the package restarts the process several times
 STARTING: Final = Condition("tracker", "is starting its container tracker", "wait a few seconds", "advice")
@@ -50,6 +52,11 @@ SILENT: Final = Condition(
     "tracker",
     "has a container tracker that does not respond, so its containers leave DNS",
     "see the daemon's log for the cause, and restart the daemon",
+)
+STALLED_OVERLAY: Final = Condition(
+    "tracker",
+    "has a container process that does not respond, so changes of its rules and promotions have to wait",
+    f"check its load. If this lasts, see {overlay_files.LOG_HINT}, and run `discovery overlay add` on it",
 )
 SILENT_OVERLAY: Final = Condition(
     "overlay",
@@ -110,10 +117,14 @@ class ContainerLink:
         if not self._settings.tracker_socket:
             return
         yield from self._socket_errors or self._saved_projects.conditions or self._saved_names.conditions
-        if self.silent_s < SILENT_S_MAX:
-            yield from (ABSENT_OVERLAY,) if self._is_overlay_absent() else self._reported
-        else:
+        if self.silent_s >= SILENT_S_MAX:
             yield SILENT_OVERLAY if self._has_overlay else SILENT
+        elif self._is_overlay_absent():
+            yield ABSENT_OVERLAY
+        else:
+            yield from self._reported
+            if self._has_overlay and self.silent_s >= STALLED_S and self._reported not in ((STARTING,), (EXITING,)):
+                yield STALLED_OVERLAY
 
     @property
     def silent_s(self) -> float:
@@ -175,6 +186,13 @@ class ContainerLink:
         self._reported_at = time.monotonic()
         if self._settings.config.http.anonymous != "operate":
             self._token = client_tls.read_token(self._data_dir / LOCAL_TOKEN_FILE, "")
+        try:
+            await asyncio.gather(self._listen(serve_api), self._saved_projects.run(), self._saved_names.run())
+        finally:
+            self._disconnect()
+
+    async def _listen(self, serve_api: Callable[[socket.socket], Awaitable[None]]) -> None:
+        """Create the directory and the sockets, and again whenever they are deleted. A connection outlasts that."""
         while True:
             with contextlib.ExitStack() as stack:
                 try:
@@ -188,9 +206,9 @@ class ContainerLink:
                     await serve_api(api)
                     server = await asyncio.start_unix_server(self._serve, sock=listener)
                     stack.callback(server.close)
-                    stack.callback(self._disconnect)
-                    await asyncio.gather(self._saved_projects.run(), self._saved_names.run())
-            await asyncio.sleep(RETRY_S)
+                    while await asyncio.to_thread(_has_sockets, self._directory):  # noqa: ASYNC110 - no event tells
+                        await asyncio.sleep(CHECK_S)
+            await asyncio.sleep(CHECK_S)
 
     async def request(self, method: str, path: str, query: Mapping[str, str] | None = None, body: object = None) -> int:
         """Send a request in place of the process, and return its status. Raises OSError, aiohttp.ClientError."""
@@ -228,6 +246,10 @@ class ContainerLink:
             self._reported = (EXITING if self._short_lives > SHORT_LIVES_MAX else STARTING,)
             self._has_own_names = False
             self._may_stop.set()
+
+
+def _has_sockets(directory: Path) -> bool:
+    return all(os.path.lexists(directory / name) for name in (API_SOCKET, LINK_SOCKET))
 
 
 def _listening(path: Path) -> socket.socket:

@@ -144,6 +144,7 @@ class ContainerSimulation:
                 not c.transport or c.transport.has_peer_closed
             ),
             "discovery.daemon.frontend.container_link._listening": lambda path: None,
+            "discovery.daemon.frontend.container_link._has_sockets": lambda directory: True,
             "discovery.base.system.state_file.atomic_file": SimpleNamespace(write=self._write, PUBLIC=None),
             "discovery.containers.tracker.inventory.Engine": lambda *_, **__: self.engine,
             "discovery.containers.network.process.main.control": self.kernel,

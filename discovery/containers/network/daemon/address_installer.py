@@ -174,7 +174,8 @@ class AddressInstaller:
         if self._range:
             self._link.send(self._services)
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._saved.run(pause_s=SAVE_INTERVAL_S))  # writing it costs as much as all services
+            if self._range:  # otherwise `overlay remove` is about to delete the file, which must stay deleted
+                group.create_task(self._saved.run(pause_s=SAVE_INTERVAL_S))  # writing it costs as much as all services
             while True:
                 self._woken.clear()
                 await self.step()

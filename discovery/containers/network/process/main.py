@@ -133,6 +133,7 @@ class Overlay:
         tasks.spawn("main", self._fences.approve())
         tasks.spawn("main", self._fences.saved.run(durable=True))
         tasks.spawn("main", self._report.run())
+        tasks.spawn("main", self._ledger_saver.watch())
         tasks.spawn("main", self._stand_in.run())
         tasks.spawn("main", self._calls.run())
         tasks.spawn("main", self._calls.saved.run(pause_s=calls.SAVE_INTERVAL_S))

@@ -257,6 +257,7 @@ async def test_milestone_is_reported_only_with_all_its_rules(running, monkeypatc
     running.daemon.link.send(milestone)
     await until(lambda: running.overlay._milestone == milestone)
     await until(lambda: roles.is_saved and running.overlay._fences.saved.is_saved)
+    await running.full_round()  # this one may have begun before the milestone arrived
     await running.full_round()
 
     assert (running.overlay._installed == milestone) == (not obstacle)
@@ -289,6 +290,21 @@ async def test_boot_fence_can_drop_its_precautions(host, with_precautions, subne
     fences.close_after_boot(host.directory, "second", with_precautions=with_precautions)
 
     assert host.kernel.fence.subnets == subnets
+
+
+@pytest.mark.parametrize("damage", ["deleted", "truncated"])
+async def test_lost_files_are_written_again(host, monkeypatch, damage):
+    monkeypatch.setattr("discovery.base.system.saved_copy.CHECK_S", 0.005, raising=False)
+    host.start()
+    await until(host.address)
+    await host.settle()
+    saved = {path: path.read_bytes() for path in host.directory.glob("*.json")}
+    assert {"ledger.json", "roles.json", "membership.json"} <= {path.name for path in saved}
+
+    for path in saved:
+        path.unlink() if damage == "deleted" else path.write_bytes(b"")
+
+    await until(lambda: all(path.exists() and path.read_bytes() == content for path, content in saved.items()))
 
 
 async def test_address_is_saved_installed_and_reported(running):

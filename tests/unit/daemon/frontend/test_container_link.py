@@ -2,16 +2,19 @@
 
 import asyncio
 import contextlib
+import errno
+import shutil
 from types import SimpleNamespace
 
 import pytest
 
 from discovery.api.app import ApiSettings, serve
-from discovery.base.conditions import Condition
+from discovery.base.conditions import Condition, unsaved
 from discovery.base.config.schema import Config, Containers, with_value
 from discovery.base.credentials import tokens
 from discovery.base.reserved_keys.agents import AgentInfo
 from discovery.base.traffic.projects import CallerGroup, ContainerService
+from discovery.cluster.registry.handovers import FENCE_S_MAX
 from discovery.containers.link import short_path
 from discovery.containers.model.host_names import EngineProjects, HostNames
 from discovery.containers.model.messages import Doubts, Status
@@ -41,8 +44,8 @@ async def running(coroutine):
 
 
 @contextlib.asynccontextmanager
-async def daemon_in(directory, anonymous="operate"):
-    config = Config(id="h1", data_dir=str(directory), containers=Containers(engines=(URL,)))
+async def daemon_in(directory, anonymous="operate", overlay=""):
+    config = Config(id="h1", data_dir=str(directory), containers=Containers(engines=(URL,), overlay=overlay))
     config = with_value(config, "http.anonymous", anonymous)
     settings = NodeSettings(config, "", "", "", (), -1, -1, "", {}, tracker_socket=str(directory / "news"))
     daemon = SimpleNamespace(doubts=[], registry=MemoryRegistry())
@@ -102,6 +105,36 @@ async def test_daemon_has_the_latest_report_of_its_tracker_and_notices_silence(t
 
         monkeypatch.setattr(container_link, "SILENT_S_MAX", 0)
         assert daemon.conditions() == [container_link.SILENT]
+
+
+async def test_process_that_is_too_silent_for_a_promotion_is_a_problem(tmp_path, monkeypatch):
+    async with daemon_in(tmp_path, overlay="10.210.0.0/16") as daemon:
+        await until((tmp_path / "overlay/news").exists)
+        async with process_in(tmp_path / "overlay") as process:
+            process.link.send(Status())
+            await until(lambda: not daemon.conditions())
+
+            monkeypatch.setattr(ContainerLink, "silent_s", FENCE_S_MAX)
+
+            assert [each.kind for each in daemon.conditions()] == ["problem"]
+
+
+async def test_deleted_directory_comes_back_with_its_sockets(tmp_path, monkeypatch):
+    monkeypatch.setattr(container_link, "CHECK_S", 0.005, raising=False)
+    async with daemon_in(tmp_path, overlay="10.210.0.0/16"):
+        await until((tmp_path / "overlay/news").exists)
+
+        shutil.rmtree(tmp_path / "overlay")
+
+        await until((tmp_path / "overlay/news").exists)
+        async with process_in(tmp_path / "overlay") as process:
+            assert (await process.client.send("PUT", "/api/v1/kv/a", body={"value": "1"})).ok
+
+
+def test_missing_directory_is_not_blamed_on_the_disk():
+    condition = unsaved("its report", FileNotFoundError(errno.ENOENT, "No such file or directory"))
+
+    assert "free space" not in condition.remedy
 
 
 @pytest.mark.parametrize("anonymous", ["none", "operate"])
