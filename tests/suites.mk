@@ -62,7 +62,7 @@ some = $(addprefix $(call files,drills,$(1))::,$(2))
 
 # One ordinary mistake gives no wrong answer and loses no data: a command on the wrong host, a cloned machine, a wiped
 # disk, a needless recovery or the wrong backup.
-RELEASE_mistakes := $(call files,drills,debian_project_hosts overlay_removal promotion_fence recover_undo recovery_backups) $(call files,integration,promotion) \
+RELEASE_mistakes := $(call files,drills,debian_project_hosts lost_overlay_files overlay_removal promotion_fence recover_undo recovery_backups) $(call files,integration,promotion) \
 	$(call some,host_identity,test_clone_of_an_edge_is_refused_and_reported test_clone_of_a_node_cannot_take_its_place) \
 	$(call some,recovery,test_wiped_node_is_refused_until_it_is_removed_and_added_again)
 
