@@ -28,6 +28,7 @@ RETRY_S_MIN: Final = 2.0
 RETRY_S_MAX: Final = 60.0
 KILL_WAIT_S: Final = 5.0
 _OUTPUT_BYTES_MAX: Final = 64 * 1024
+_CHECKSUM_BYTES: Final = 32  # at the end of a backup
 _OWN_VARIABLES: Final = ("DISCOVERY_", "NOTIFY_SOCKET", "WATCHDOG_", "LISTEN_")  # prefixes: our tokens, and systemd's
 _MANUAL: Final = "docs/recovery.md, Copy backups off the host"
 
@@ -96,12 +97,16 @@ class BackupCopies:
             remedy = f"install its program where the daemon's user can run it, which is not in /home ({_MANUAL})"
             return _condition(f"cannot start ({error.strerror})", remedy)
 
+        has_printed = _is_backup(output, backup)
         with contextlib.suppress(OSError):  # a full disk has a condition of its own
-            if code == 0:
+            if code == 0 or has_printed:
                 self._output_file.unlink(missing_ok=True)
             elif not canceled.is_set():
                 temporary = self._output_file.with_suffix(".part")
                 atomic_file.write(self._output_file, output, temporary=temporary, durable=False)
+        if has_printed:
+            remedy = f"make it store the backup at the destination, and print only messages ({_MANUAL})"
+            return _condition("printed the backup or other binary data", remedy)
         if code == 0:
             return None
         if code is None:
@@ -126,6 +131,16 @@ class BackupCopies:
         """Yield a condition if the last attempt has failed."""
         if self._failure is not None:
             yield self._failure
+
+
+def _is_backup(output: bytes, backup: Path) -> bool:
+    """Return whether a program's output is the backup, as it is or compressed, instead of messages."""
+    if b"\0" in output:
+        return True
+    with contextlib.suppress(OSError), backup.open("rb") as file:
+        file.seek(-_CHECKSUM_BYTES, os.SEEK_END)
+        return file.read() in output
+    return False
 
 
 def _condition(ending: str, remedy: str) -> Condition:

@@ -8,11 +8,13 @@ import threading
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 
 from discovery.base.config import copy_command, loader
 from discovery.base.config.schema import Backup, Config
 from discovery.base.errors import ConfigError
 from discovery.base.system import programs
+from discovery.cli.daemon.check_config import check_config
 from discovery.daemon.node import backup_copies
 from discovery.daemon.node.backups import Backups
 from harness.api.registry import MemoryRegistry
@@ -148,6 +150,18 @@ def test_command_is_a_text_or_a_list(tmp_path, value):
         ("{file}", "among its arguments"),
         ("sh -c 'cp {file} /mnt'", "argument of its own"),
         ("gzip -c {file} | upload", "does not run in a shell"),
+        ("gzip -c {file} >/tmp/x.gz", "does not run in a shell"),
+        ("gzip -c {file} |upload", "does not run in a shell"),
+        ("cp {file} /x/; echo ok", "does not run in a shell"),
+        ("cp {file} /x/ &", "does not run in a shell"),
+        ("cp {file} /x/`hostname`", "does not run in a shell"),
+        ('cp {file} "/x/$(hostname)"', "does not run in a shell"),
+        ("rclone copy {file} ~/off", "absolute path"),
+        ("rclone --config=~/rclone.conf copy {file} a:b", "absolute path"),
+        ("rclone copy {file} $HOME/off", "absolute path"),
+        ("rclone copy {file} a:${HOSTNAME}", "absolute path"),
+        ("""sh -c 'gzip <"$1" | upload' sh {file}""", "without pipefail"),
+        ("""env A=1 /bin/bash -ec 'gzip <"$1"|upload' bash {file}""", "without pipefail"),
         ("TOKEN=1 upload {file}", "set variables"),
         ("upload {file} 'open", "not closed"),
         ("upload {file} \0", "without NUL"),
@@ -157,3 +171,39 @@ def test_invalid_command_is_refused_without_quoting_it(command, message):
     with pytest.raises(ConfigError, match=message) as refusal:
         loader.load(None, {}, {"backup_copy_command": f"{command} {SECRET}"})
     assert SECRET not in f"{refusal.value} {refusal.value.errors}"
+
+
+@pytest.mark.parametrize("word", ["~/off", "$HOME/off", ">/tmp/x.gz", "|", ";"])
+def test_list_has_no_shell_either(word):
+    with pytest.raises(ConfigError, match="does not run in a shell"):
+        loader.load(None, {}, {"backup_copy_command": ["cp", "{file}", word]})
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "scp {file} backup@host:~/copies",
+        "curl -T {file} 'https://host/?a=1&b=$2;c'",
+        r"cp {file} /mnt/R\&D",
+        """sh -c 'cp "$1" "$HOME/a|b" || exit 1' sh {file}""",
+        """bash -c 'set -o pipefail; gzip <"$1" | upload' bash {file}""",
+    ],
+)
+def test_quoted_characters_and_scripts_are_accepted(command):
+    assert copy_command.parse(command) == shlex.split(command)
+
+
+@pytest.mark.parametrize("command", ["gzip -c {file}", "cat {file}", script('gzip -c "$1"; exit 1')])
+async def test_printed_backup_is_no_copy_and_is_not_kept(tmp_path, command):
+    async with copying(tmp_path, command) as copies:
+        await until(lambda: problems(copies))
+        assert "printed the backup" in problems(copies)
+    assert not (tmp_path / backup_copies.OUTPUT_FILE).exists()
+
+
+@pytest.mark.parametrize(("program", "code"), [("cp", 0), ("no-such-program", 2), ("./upload", 2)])
+def test_check_config_looks_for_the_program(tmp_path, monkeypatch, program, code):
+    monkeypatch.chdir(tmp_path)
+    Path("upload").touch(0o700)  # the command does not run in this directory
+    options = ["--quiet", "--data-dir", "data", "--backup-copy-command", f"{program} {{file}} /mnt"]
+    assert CliRunner().invoke(check_config, options).exit_code == code
