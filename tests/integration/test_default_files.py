@@ -53,6 +53,18 @@ def test_node_and_edge_return_with_the_files_of_init_and_join(tmp_path: Path) ->
             edge.output("cd /; discovery upgrade")
             assert edge.output("ls discovery-data") == ""
             eventually(lambda: edge.shell("discovery status").returncode == 0, TIMEOUT_S, "the upgraded edge")
+            stop(node)
+
+        with serving(node, "exec discovery serve --data-dir /var/lib/discovery"):
+            assert has_web(node)
+            assert node.shell("DISCOVERY_PROFILE= discovery kv put a 1").returncode == 1
+            stop(node)
+
+        node.output("mv /etc/discovery/discovery.toml .")
+        assert "secured node" in node.shell("timeout 20 discovery serve --data-dir /var/lib/discovery").stderr
+
+        node.output("mv discovery.toml /etc/discovery; mv /var/lib/discovery/tls .")
+        assert "init --restore" in node.shell("timeout 20 discovery serve").stderr
 
 
 def test_registry_does_not_depend_on_the_current_directory(tmp_path: Path) -> None:

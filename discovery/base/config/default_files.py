@@ -12,12 +12,14 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from discovery.base.errors import ConfigError
+from discovery.base.system import user_files
 
 CONFIG_VARIABLE: Final = "DISCOVERY_CONFIG"
 DATA_DIR_VARIABLE: Final = "DISCOVERY_DATA_DIR"
 FORMER_DATA_DIR: Final = Path("discovery-data")
 """The default of earlier releases. It is used where it exists."""
 UNITS: Final = Path("/etc/systemd/system")
+_NODE_KEY: Final = "tls/node-key.pem"  # in the data directory of a node that was set up with certificates and tokens
 _SEPARATE: Final = "For a separate registry, pass --data-dir with a new directory"
 
 
@@ -66,14 +68,49 @@ def named_config(file: Path | None, environ: Mapping[str, str]) -> Path | None:
     return file
 
 
-def config_file(file: Path | None, environ: Mapping[str, str], data_dir_flag: str | None = None) -> Path | None:
+def config_file(file: Path | None, environ: Mapping[str, str]) -> Path | None:
     """Return the named file or, if nothing points to a data directory either, that of ``init`` or ``join``."""
     file = named_config(file, environ)
-    has_data_dir = data_dir_flag is not None or environ.get(DATA_DIR_VARIABLE, "").strip() or state_directory(environ)
-    if file is not None or has_data_dir or os.path.lexists(FORMER_DATA_DIR):
+    if file is not None or _provided_data_dir(environ) or os.path.lexists(FORMER_DATA_DIR):
         return file
     installed = own(environ).config
     return installed if os.path.lexists(installed) else None
+
+
+def config_for_start(file: Path | None, environ: Mapping[str, str], data_dir_flag: str | None) -> Path | None:
+    """Like :func:`config_file`, but a data directory that is given gets the default file if that is its own."""
+    file = named_config(file, environ)
+    given = data_dir_flag or _provided_data_dir(environ)
+    if file is not None or not given:
+        return config_file(file, environ)
+    directories = own(environ)
+    return directories.config if is_config_of(directories.config, given, directories.data_dir) else None
+
+
+def _provided_data_dir(environ: Mapping[str, str]) -> str:
+    return environ.get(DATA_DIR_VARIABLE, "").strip() or state_directory(environ)
+
+
+def is_config_of(file: Path, directory: str, default: Path | None = None) -> bool:
+    """Return whether a file sets this data directory, under any of its names, or sets none and it is ``default``."""
+    try:
+        configured = user_files.read_toml(file).get("data_dir", default)
+        first, second = (os.path.realpath(os.path.expanduser(str(path))) for path in (configured, directory))
+    except user_files.InvalidFile, ValueError:  # ValueError: a path with NUL
+        return False
+    return configured is not None and first == second
+
+
+def check_not_secured(directory: str, environ: Mapping[str, str]) -> None:
+    """Raise ConfigError if a node with certificates and tokens keeps its data here. Call it for a start without."""
+    if not os.path.lexists(Path(directory, _NODE_KEY)):
+        return
+    beside = Directories(Path(directory).absolute().parent, Path(directory))
+    candidates = own(environ), *(theirs for _, theirs in _of_other_users(environ)), beside
+    files = (each.config for each in candidates if is_config_of(each.config, directory))
+    file = next(files, "and the discovery.toml that `discovery init` or `discovery join` wrote for it")
+    what = f"{directory} holds the data of a secured node, which would start without its certificates and tokens"
+    raise ConfigError(f"{what}. Pass --config {file}. {_SEPARATE}")
 
 
 def check_data_dir(file: Path | None, environ: Mapping[str, str]) -> None:

@@ -50,6 +50,10 @@ CERT_LIFETIME_S_MAX: Final = 3650 * 86400
 DATACENTER: Final = re.compile(r"[a-z0-9_-]{1,63}")
 RESERVED_DATACENTERS: Final = ("service", "node", "query", "addr")  # they would be ambiguous in DNS names
 META_KEY: Final = re.compile(rf"[A-Za-z0-9_-]{{1,{limits.META_KEY_CHARS_MAX}}}")
+_WITHOUT_DATA: Final = (
+    "; if the data directory is lost or was moved aside, move this configuration file aside too. Then run "
+    "`discovery join` again or, if no other node is left, `discovery init --restore BACKUP --ca CA` (docs/recovery.md)"
+)
 
 
 def validate(config: Config, raw: RawConfig) -> Config:
@@ -302,7 +306,7 @@ def _check_peer_certificate(config: Config, raw: RawConfig) -> None:
     except server_tls.InvalidCertificate as error:
         file = Path(paths[error.part]).absolute()
         was_moved = file.is_relative_to(Path(config.data_dir).absolute()) and not os.path.lexists(file)
-        remedy = "; if the data directory was moved aside, run `discovery join` again" if was_moved else ""
+        remedy = _WITHOUT_DATA if was_moved else ""
         raw.reject(f"tls.{error.part}", f"{error}{remedy}")
 
 

@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import shutil
 import sys
 import time
 from collections.abc import Iterator
@@ -11,15 +12,16 @@ from typing import Any, Final
 import click
 import msgspec
 
-from discovery.base.config import default_files
+from discovery.base.config import copy_command, default_files
 from discovery.base.config.addresses import advertised_host
 from discovery.base.config.loader import load_with_errors
 from discovery.base.config.schema import OPTIONS, Config, RawConfig, value_of
 from discovery.base.errors import ConfigError
+from discovery.base.syntax.inputs import InvalidValue
 from discovery.base.system import journal
 from discovery.cli.common import output
 from discovery.cli.common.command import Command
-from discovery.cli.daemon.serve import OPTION_SECTIONS, serve
+from discovery.cli.daemon.serve import OPTION_SECTIONS, check_protection, serve
 lazy from discovery.base.credentials import server_tls
 lazy from discovery.daemon.node.bootstrap import verify  # slow to import
 lazy from discovery.host.agent.files import agent_settings, assembly, loader
@@ -30,7 +32,7 @@ Check the configuration before a restart:
 
 Takes the same options and environment variables as `discovery serve` and applies the same checks, including those of
 secret, certificate and service files. It opens no ports, so it can run next to a running node. Without
---config and --data-dir, it checks the file that `discovery init` or `discovery join` wrote.
+--config or another --data-dir, it checks the file that `discovery init` or `discovery join` wrote.
 
 Exit codes: 0 the configuration is valid; 2 it has errors, each listed with its source, key and rule."""
 
@@ -48,14 +50,15 @@ Exit codes: 0 the configuration is valid; 2 it has errors, each listed with its 
 )
 def check_config(as_json: bool, quiet: bool, config: Path | None, **flags: Any) -> None:
     """Validate the configuration and show where each value is set."""
-    file = default_files.config_file(config, os.environ, flags["data_dir"])
+    file = default_files.config_for_start(config, os.environ, flags["data_dir"])
     effective, raw = load_with_errors(file, os.environ, flags)
     errors, notes = _check(effective, raw)
-    if "data_dir" not in raw.origins:
-        try:
+    try:
+        if "data_dir" not in raw.origins:
             default_files.check_data_dir(file, os.environ)
-        except ConfigError as error:  # only a note, because the file may be for a unit or for another host
-            notes.append(f"`discovery serve` would stop here: {error.detail}")
+        check_protection(effective, raw, file)
+    except ConfigError as error:  # only a note, because the file may be for a unit or for another host
+        notes.append(f"`discovery serve` would stop here: {error.detail}")
     if as_json:
         values = {key: {"value": value, "from": origin} for key, value, origin in _values(effective, raw)}
         output.print_json({"values": values, "faults": errors, "notes": notes})
@@ -74,6 +77,7 @@ def check_config(as_json: bool, quiet: bool, config: Path | None, **flags: Any) 
 def _check(config: Config, raw: RawConfig) -> tuple[list[str], list[str]]:
     """Return the errors and the notes of a configuration and of the files that it names."""
     errors = [error.detail for error in raw.errors] + list(_data_dir_errors(config))
+    errors += _copy_program_errors(config)
     notes = [*raw.warnings, *_certificate_warnings(config)]
     if config.services_dir:
         file_errors, file_notes = _check_service_files(config)
@@ -121,6 +125,14 @@ def _data_dir_errors(config: Config) -> Iterator[str]:
             verify(Path(config.restore))
         except ConfigError as error:
             yield error.detail
+
+
+def _copy_program_errors(config: Config) -> Iterator[str]:
+    """Yield an error if the program is missing. A node starts all the same, and reports that in its status."""
+    with contextlib.suppress(InvalidValue):  # there is no command, or its error is already listed
+        program = copy_command.parse(config.backup.copy_command)[0]
+        if shutil.which(Path("/", program) if "/" in program else program) is None:  # it runs in /
+            yield "backup.copy_command: cannot find or run its program; install it, or write its absolute path"
 
 
 def _check_service_files(config: Config) -> tuple[tuple[str, ...], list[str]]:

@@ -9,7 +9,7 @@ from typing import Any, Final, NoReturn
 
 import click
 
-from discovery.base.config.schema import GROUPS, OPTIONS, Config, Option
+from discovery.base.config.schema import GROUPS, OPTIONS, Config, Option, RawConfig
 from discovery.base.errors import ConfigError
 from discovery.base.system import journal, log
 from discovery.cli.common.command import Command, Sections
@@ -37,8 +37,8 @@ The first of three nodes. Start the other two with the same list of peers:
 A new cluster from a backup:
   discovery serve --restore last.snapshot
 
-With --data-dir, the file of `init` or `join` is not read. A directory ./discovery-data, where earlier releases kept
-their data, takes the place of the default one.
+With another --data-dir than its own, the file of `init` or `join` is not read. A directory ./discovery-data, where
+earlier releases kept their data, takes the place of the default one.
 
 Every option can also be set in the configuration file or the environment: --dns-workers is the key dns.workers and the
 variable DISCOVERY_DNS_WORKERS. Separate list items in a variable with commas. A flag overrides a variable, and a
@@ -77,7 +77,7 @@ def load_at_start(command: str, file: Path | None, flags: dict[str, Any]) -> tup
         _log_warnings(config, warnings)
         return config, named
 
-    file = default_files.config_file(named, os.environ, flags.get("data_dir"))
+    file = default_files.config_for_start(named, os.environ, flags.get("data_dir"))
     installed = None if named else file
     if installed:  # before the flags, because --follow would make an edge of a node's file
         as_written, raw = loader.load_with_errors(installed, {}, {})
@@ -86,6 +86,7 @@ def load_at_start(command: str, file: Path | None, flags: dict[str, Any]) -> tup
     config, raw = loader.load_for_daemon(file, os.environ, flags)
     loader.raise_errors(raw)
     _check_role(command, config, installed=None)
+    check_protection(config, raw, file)
 
     has_default_dir = "data_dir" not in raw.origins and not default_files.state_directory(os.environ)
     is_former = has_default_dir and os.path.lexists(default_files.FORMER_DATA_DIR)
@@ -101,6 +102,15 @@ def load_at_start(command: str, file: Path | None, flags: dict[str, Any]) -> tup
         _adopt(installed, config)
     _log_warnings(config, raw.warnings)
     return config, file
+
+
+def check_protection(config: Config, raw: RawConfig, file: Path | None) -> None:
+    """Raise ConfigError if the data of a secured node would be served without TLS, unless the user has chosen that."""
+    has_chosen = "http.anonymous" in raw.origins or config.http.insecure  # as the chart does with tls.enabled=false
+    if config.tls.cert or config.edge.follow or has_chosen:
+        return
+    if file is None or not default_files.is_config_of(file, config.data_dir):
+        default_files.check_not_secured(config.data_dir, os.environ)
 
 
 def _check_role(command: str, config: Config, installed: Path | None) -> None:

@@ -164,3 +164,50 @@ def test_edge_does_not_take_the_files_of_a_node(host):
     init(host)
     with pytest.raises(ConfigError, match="sets this host up as a node"):
         start("edge", edge_follow=("http://127.0.0.1:1",))
+
+
+@pytest.mark.parametrize("source", ["data_dir", "DISCOVERY_DATA_DIR", "STATE_DIRECTORY"])
+@pytest.mark.parametrize("path", ["{host}/lib", "../lib/", "link"])
+def test_data_directory_of_init_gets_its_file(host, source, path):
+    init(host)
+    (host / "cwd/link").symlink_to(host / "lib")
+    os.environ[source] = path.format(host=host)
+    assert start(data_dir=os.environ.get("data_dir")).id == "from-init"  # noqa: SIM112
+
+
+def test_default_directory_gets_the_file_that_names_no_other(host):
+    write(host / "etc/discovery.toml", 'id = "by-hand"')
+    assert start(data_dir=f"{host}/lib").id == "by-hand"
+
+
+@pytest.mark.parametrize("flags", [{}, {"data_dir": "../lib"}])
+def test_secured_data_does_not_start_after_its_file_is_gone(host, flags):
+    write(host / "lib/tls/node-key.pem")
+    with pytest.raises(ConfigError, match="without its certificates and tokens"):
+        start(**flags)
+
+
+def test_secured_data_does_not_start_with_another_file(host):
+    init(host)
+    write(host / "lib/tls/node-key.pem")
+    with pytest.raises(ConfigError, match=f"--config {host}/etc/discovery.toml"):
+        start(file=write(host / "other.toml"), data_dir=f"{host}/lib")
+
+
+def test_own_file_of_secured_data_may_turn_tls_off(host):
+    file = init(host)
+    write(host / "lib/tls/node-key.pem")
+    assert start(file=file, data_dir=f"{host}/lib").id == "from-init"
+
+
+def test_secured_data_starts_without_tls_if_the_anonymous_access_is_chosen(host):
+    write(host / "volume/tls/node-key.pem")
+    assert start(data_dir=f"{host}/volume", http_anonymous="none").http.anonymous == "none"
+
+
+@pytest.mark.parametrize("remedy", ["discovery join", "discovery init --restore"])
+def test_lost_data_directory_has_a_remedy_with_and_without_other_nodes(host, remedy):
+    paths = "\n".join(f'{part} = "{host}/lib/tls/{part}.pem"' for part in ("ca", "cert", "key"))
+    write(host / "etc/discovery.toml", f'data_dir = "{host}/lib"\n[tls]\n{paths}')
+    with pytest.raises(ConfigError, match=remedy):
+        start()
