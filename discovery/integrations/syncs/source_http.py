@@ -16,6 +16,8 @@ FAILURES: Final = (httpx2.HTTPError, httpx2.InvalidURL, OSError, RuntimeError)  
 """The exceptions of a request that got no usable response."""
 _HEADERS: Final = {"User-Agent": f"discovery/{__version__}", "Accept-Encoding": "identity"}
 _ERROR_CHARS_MAX: Final = 200
+_DROPPED: Final = (httpx2.ReadError, httpx2.WriteError, httpx2.RemoteProtocolError)
+_USE_HTTPS: Final = "write https:// before it in --source, and pass its CA with --source-ca"
 
 
 class RequestFailed(SourceUnavailable):
@@ -53,9 +55,11 @@ def read_body(response: httpx2.Response, max_bytes: int, deadline: float) -> byt
     return b"".join(parts)
 
 
-def describe_error(error: Exception) -> str:
-    """Return the text of one of the :data:`FAILURES`, with a remedy if TLS has failed."""
+def describe_error(error: Exception, url: str) -> str:
+    """Return the text of one of the :data:`FAILURES`, with a remedy if TLS has failed or may be missing."""
     text = str(error)
+    if url.startswith("http:") and isinstance(error, _DROPPED):
+        return f"{text.rstrip('.')}; if the server expects HTTPS, {_USE_HTTPS}"
     if "WRONG_VERSION_NUMBER" in text:
         return client_tls.NO_TLS
     if "CERTIFICATE_VERIFY_FAILED" in text:
@@ -65,5 +69,7 @@ def describe_error(error: Exception) -> str:
 
 def quote(text: str, token: str | None) -> str:
     """Return the start of a server's message as one printable line, without the token."""
+    if "HTTP request to an HTTPS server" in text:  # the answer of a server in Go
+        return f"the server expects HTTPS; {_USE_HTTPS}"
     line = " ".join((text.replace(token, "[redacted]") if token else text).split())
     return excerpt(line[:_ERROR_CHARS_MAX])

@@ -30,6 +30,7 @@ PAGE_SIZE: Final = 1000
 HISTORY: Final = "x-registry-history"
 _SOURCE_REMEDIES: Final = {
     f"--ca-file or {client_tls.CA_VARIABLE}": "--source-ca",
+    "expects HTTPS: use ": "expects HTTPS: pass its CA with --source-ca, and use ",
     "send the header Authorization: Bearer TOKEN (CLI: --token-file)": "pass --source-token-file",
 }
 

@@ -244,7 +244,7 @@ class ConsulClient:
         except source_http.FAILURES as error:
             if url.startswith("https:"):
                 self._http = self._connect()  # other threads may still use the previous one
-            reason = source_http.quote(source_http.describe_error(error), token) or "timed out"
+            reason = source_http.quote(source_http.describe_error(error, url), token) or "timed out"
             raise RequestFailed(f"cannot reach Consul at {url}: {reason}") from None
         status = response.status_code
         if "X-Registry-History" in response.headers:

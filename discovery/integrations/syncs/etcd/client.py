@@ -207,7 +207,7 @@ class Member:
                 f"a response of etcd at {self._url} exceeds {limits.ETCD_RESPONSE_BYTES_MAX} bytes"
             ) from None
         except source_http.FAILURES as error:
-            reason = self._describe(source_http.describe_error(error))
+            reason = self._describe(source_http.describe_error(error, self._url))
             raise RequestFailed(f"cannot reach etcd at {self._url}: {reason}") from None
 
     def _decode[T](self, decoder: msgspec.json.Decoder[T], body: bytes | bytearray) -> T:

@@ -95,7 +95,7 @@ def connected(ensemble: Ensemble) -> Iterator[tuple[KazooClient, threading.Event
         live, deadline = client.start_async(), time.monotonic() + SESSION_TIMEOUT_S * (len(ensemble.hosts) + 1)
         while not live.wait(_POLL_S):
             if lost.is_set() or failure.is_final or time.monotonic() > deadline:
-                raise SourceUnavailable(f"cannot connect to ZooKeeper at {hosts}: {failure.reason}")
+                raise SourceUnavailable(f"cannot connect to ZooKeeper at {hosts}: {_explain(failure.reason, ensemble)}")
         if login := ensemble.login():
             client.add_auth_async("digest", ":".join(login)).get(timeout=RESPONSE_S_MAX)
         yield client, lost
@@ -109,6 +109,13 @@ def connected(ensemble: Ensemble) -> Iterator[tuple[KazooClient, threading.Event
         with contextlib.suppress(KazooException, OSError):
             client.stop()
             client.close()
+
+
+def _explain(reason: str, ensemble: Ensemble) -> str:
+    """Add a remedy if a server has taken a plain connection, and has then dropped it."""
+    if ensemble.tls or "refused" in reason:
+        return reason
+    return f"{reason}; if the server expects TLS, pass --source-tls, and its CA with --source-ca"
 
 
 def catch_up(client: KazooClient) -> None:
