@@ -190,6 +190,7 @@ def create(
     response = _post(client, body, NOT_APPLIED)
     if response.ok:
         _hint_at_consul_names(allow)
+        _warn_of_folders(allow)
     if secret_file is None:
         _print_token(response, as_json, cluster)
         return
@@ -197,6 +198,15 @@ def create(
     # The caller has the secret, and the output may go to a log.
     shown = {field: value for field, value in decoding.document(response).items() if field != "token"}
     output.show(shown, f"imported token {token.name}", as_json)
+
+
+def _warn_of_folders(allow: Sequence[str]) -> None:
+    """Point out a rule such as ``read:key:app/``, which in Consul would be a prefix."""
+    for text in allow:
+        rule = acl.parse_rule(text)
+        if rule is not None and rule.key is not None and rule.key.endswith("/") and f"{text}*" not in allow:
+            remedy = f"for the keys below it, run `discovery tokens change` with --allow '{text}*'"
+            output.warn(f"{text} covers only the one key with that name; {remedy}")
 
 
 def _hint_at_consul_names(allow: Sequence[str]) -> None:
@@ -414,6 +424,7 @@ def change(name: str, allow: Sequence[str], as_json: bool, client: Client) -> No
     response = decoding.write(client, "POST", _action_path(client, name, "rules"), {"allow": list(allow)})
     token = decoding.decode(response, TokenView)
     _hint_at_consul_names(allow)
+    _warn_of_folders(allow)
     output.show(decoding.document(response), f"token {token.name} now allows {', '.join(token.allow)}", as_json)
 
 

@@ -77,11 +77,28 @@ def get(key: str, consul: bool, consistency: str | None, as_json: bool, client: 
 
 def _other_space(key: str, consul: bool, prefix: bool, client: http.Client) -> str:
     """Return a hint if the key space that the user did not choose has the key or the prefix."""
-    path = key_path(kv_space.stored(key, not consul, prefix)) + ("?prefix=true&limit=1" if prefix else "")
+    if not _exists(key, not consul, prefix, client):
+        return ""
+    return "a native key matches; omit --consul" if consul else "a Consul key matches; add --consul"
+
+
+def _exists(key: str, consul: bool, prefix: bool, client: http.Client) -> bool:
+    path = key_path(kv_space.stored(key, consul, prefix)) + ("?prefix=true&limit=1" if prefix else "")
     with contextlib.suppress(http.Unreachable):
         response = client.get(path)
-        if response.ok and (not prefix or decoding.decode(response, Keys).items):
-            return "a native key matches; omit --consul" if consul else "a Consul key matches; add --consul"
+        return response.ok and (not prefix or bool(decoding.decode(response, Keys).items))
+    return False
+
+
+def _why_no_match(key: str, consul: bool, prefix: bool, client: http.Client) -> str:
+    """Return a hint for a deletion or a list that has found no key."""
+    if hint := _other_space(key, consul, prefix, client):
+        return hint
+    if key.endswith("*"):
+        return "* is no wildcard here; leave it out" + ("" if prefix else ", and add --prefix")
+    folder = key.removesuffix("/") + "/"
+    if not prefix and _exists(folder, consul, True, client):
+        return f"there are keys below {folder!r}; to delete them, name that folder and add --prefix"
     return ""
 
 
@@ -133,6 +150,9 @@ def _put_consul(client: http.Client, path: str, value: bytes, if_revision: int |
         output.fail(f"the value must be at most {limits.CONSUL_VALUE_BYTES_MAX} bytes")
     for _ in range(ATTEMPTS_MAX if if_revision is None else 1):
         current = client.get(f"{path}?consistency=strong")
+        if current.status == HTTPStatus.FORBIDDEN:  # the refusal of the write names the rule that allows both
+            data = kv_entry.written(kv_space.entry(b""), value, 0).encoded()
+            return client.write("PUT", f"{path}?if_revision=0", data)
         old = kv_space.entry(b"" if current.status == HTTPStatus.NOT_FOUND else output.require_success(current).body)
         revision = current.headers.get("x-key-revision", 0) if if_revision is None else if_revision
         data = kv_entry.written(old, value, old.flags).encoded()
@@ -182,7 +202,7 @@ def delete(
     else:
         body, document = decoding.decode_both(output.require_success(response), Deleted)
     output.show(document, f"deleted {body.deleted}, revision {body.revision}", as_json)
-    if not body.deleted and (hint := _other_space(key, consul, prefix, client)):
+    if not body.deleted and (hint := _why_no_match(key, consul, prefix, client)):
         output.hint(hint)
     if prefix and _lists_more_than_it_deletes(stored):
         output.hint("discovery's own keys stay, unless the prefix names their kind (docs/reference/api.md#own-keys)")
@@ -268,7 +288,7 @@ def list_(prefix: str, consul: bool, after: str | None, as_json: bool, client: h
         (item.key, _format_value(item.value_base64), item.revision, item.version, item.lease) for item in body.items
     ]
     click.echo(output.table(("KEY", "VALUE", "REVISION", "VERSION", "LEASE"), rows))
-    if not rows and not after and (hint := _other_space(prefix, consul, True, client)):
+    if not rows and not after and (hint := _why_no_match(prefix, consul, True, client)):
         output.hint(hint)
     output.note_next_page(body.next)
 

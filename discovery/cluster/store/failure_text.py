@@ -26,7 +26,10 @@ _REWRITES: Final = tuple(
         (r"is held by another lease than", "is held by a lease other than"),
         (r"register it again to take it over$", "it belongs to another process, so nothing was changed"),
         (r"while instances live$", "while the service has instances"),
-        (r"^there is a token (\S+) already: .*", r"token \1 already exists: rotate or revoke it, or use another name"),
+        (
+            r"^there is a token (\S+) already: .*",
+            r"token \1 already exists: use another name, or `discovery tokens change`, `rotate` or `revoke`",
+        ),
         (r"^must be new for another request$", "must be unique for each request"),
         (r"exists already: repeat the request with another id$", "already exists: retry with another ID"),
         (r"take a new key for each new request$", "use a new key for each new request"),

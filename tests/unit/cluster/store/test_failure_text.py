@@ -35,7 +35,11 @@ SETUP = [Put("a", b"1"), Put("b", b"2"), Register(Instance("n", "s", "i", ("10.0
         (Txn((), (Get("a"),), ()), "must answer", "return at most 1 bytes: read fewer keys, or read them outside"),
         (Deregister("n", "s", "i", 9), "another lease than", "is held by a lease other than 0000000000000009"),
         (Guarded(Deregister("n", "s", "i"), 0, (("n", "", ""),)), "decided by", "this request depends on has changed"),
-        (TOKEN, "there is a token", "token web already exists: rotate or revoke it, or use another name"),
+        (
+            TOKEN,
+            "there is a token",
+            "token web already exists: use another name, or `discovery tokens change`, `rotate` or `revoke`",
+        ),
         (Stage(1, 1, b"", force=True), "given up", "the restore was aborted, or another one has started"),
         (Txn((), (Put("a", b"", if_revision=1),), ()), "a compare of", "add a condition to compare instead"),
         (PutToken(Token("db", bytes(32), ("write",))), "where it holds", acl.RULE_SYNTAX),
