@@ -93,11 +93,10 @@ def test_plain_up_and_run_on_the_wrong_host_put_no_row_into_a_second_database(ho
 
         shop.compose(n2, "up -d")
         query(shop, n2, "select 1")
-        with pytest.raises(OSError, match="Connection refused"):
-            shop.compose(n2, "run --rm --no-TTY migrate")
+        shop.compose(n2, "run --rm --no-TTY migrate")
         for host in (n1, n3):
             shop.compose(host, "run --rm --no-deps --no-TTY migrate")
-        wait_for_writers(shop, n1, [n1, n3])
+        wait_for_writers(shop, n1, hosts)
         assert query(shop, n2, "select count(*) from pg_tables where tablename = 'rows'") == "0"
         assert "inactive copy" in n3.shell("discovery explain db --from web.shop").stdout
 
@@ -299,7 +298,7 @@ def test_unrelated_projects_of_one_name_never_reach_each_other(hosts, outsiders)
         assert "--active" in refusal.stderr
         n1.output("discovery project share app --yes --active n1 --replicated caller")
         second.container(n2, "caller").wait_for("redis.app", "redis.app@n1")
-        eventually(lambda: second.container(n2, "caller").call("redis") == {REFUSED: 1}, TIMEOUT_S, "the refusal")
+        second.container(n2, "caller").wait_for("redis", "redis.app@n1")
 
         n1.output("discovery project release app --host n2 --yes")
         eventually(lambda: second.container(n2, "caller").call("redis.app") == {"redis.app@n2": 1}, TIMEOUT_S)

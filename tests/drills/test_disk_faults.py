@@ -37,6 +37,7 @@ def refusal(node: Node) -> str:
 def test_exceeded_quota_is_reported_as_a_full_disk(tmp_path: Path, strace: str) -> None:
     with running_node(tmp_path) as node:
         assert put(node, "before") == 200
+        eventually(lambda: not any((node.data / "raft").glob("*.log")), 30, "the final name of the log")
         logs = list((node.data / "raft").glob("wal-*"))
         with injected(strace, node.node_process(), "write", "error=EDQUOT", *logs):
             detail = eventually(lambda: refusal(node), 30, "a disk-full error")

@@ -19,7 +19,7 @@ def test_removal_lists_its_victims_and_keeps_an_inactive_copy_fenced(tmp_path):
         copy = up(worker, "cache.shop")
         wait_for(caller, "db.shop", worker)
         eventually(lambda: "worker (inactive" in n1.run("discovery project list"), TIMEOUT_S, "the copy")
-        eventually(lambda: call(neighbor, "cache") == FAILED, TIMEOUT_S, "the fence")
+        wait_for(neighbor, "cache", n1)
 
         def names_the_caller():
             return "shop/db, called by shop/cache" in worker.machine.shell("discovery overlay remove").stderr

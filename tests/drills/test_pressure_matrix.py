@@ -143,9 +143,7 @@ class Shop:
             active.update({database: self.active_host(database) for database in databases})
             for host, calls in self.calls.items():
                 expected = {f"on-{OTHER[host]}.shop": OTHER[host], "known-address": OTHER[host]}
-                expected |= {f"{database}.shop": active[database] for database in databases}
-                # Beside an inactive copy, the bare name leads to that copy, which refuses the call.
-                expected |= {database: host if active[database] == host else FAILED for database in databases}
+                expected |= {name: active[database] for database in databases for name in names_of(database)}
                 latest = {each.name: each.answer for each in calls if each.started_s > since_s}
                 if wrong := {name: latest.get(name) for name in expected if latest.get(name) != expected[name]}:
                     raise OSError(f"on {host}: {wrong}, with {active}")
