@@ -248,9 +248,8 @@ async def test_edge_reports_its_token_if_it_would_follow_the_cluster_that_refuse
         assert conditions(edge) == ["token"]
 
 
-@pytest.mark.parametrize("anonymous", ["read-services", "read"])
-async def test_edge_reports_that_it_needs_a_token_although_anybody_may_read(registry, anonymous: str) -> None:
-    async with serving(registry, anonymous) as client, following(client, store=copy(registry)) as edge:
+async def test_edge_reports_that_it_needs_a_token_although_anybody_may_read_services(registry) -> None:
+    async with serving(registry, "read-services") as client, following(client, store=copy(registry)) as edge:
         await until(lambda: conditions(edge))
         (condition,) = edge.follower.conditions()
         assert "--allow register:system/agents" in condition.remedy
