@@ -13,13 +13,24 @@ LAG_INTERVAL_S: Final = 0.25
 THREADS_MAX: Final = 64
 
 
+class _ThreadPool(ThreadPoolExecutor):
+    """A pool that makes do with the threads that it has while the host's process table is full."""
+
+    def _adjust_thread_count(self) -> None:
+        try:
+            super()._adjust_thread_count()
+        except RuntimeError:  # the call is queued already
+            if not self._threads:
+                raise
+
+
 def allow_more_threads() -> None:
     """Let the running loop start threads for ``to_thread`` as it needs them.
 
     By default it has six on two cores. A frozen disk holds one for each file that is saved, and would leave none for
     other work, such as changing the kernel's rules.
     """
-    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(THREADS_MAX, "asyncio"))
+    asyncio.get_running_loop().set_default_executor(_ThreadPool(THREADS_MAX, "asyncio"))
 
 
 async def measure_lag(lag: LoopLag, on_tick: Callable[[], None] = lambda: None) -> None:
