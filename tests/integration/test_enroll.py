@@ -223,7 +223,7 @@ def test_node_renews_an_expired_certificate_at_start_and_reports_failures(hosts:
     unverified = {"context": client_tls.unverified_context()}
     ca_expires = ca.describe(hosts.root.cert)[0].expires
     eventually(lambda: hosts.metric(n1, "tls_certificate_expiry", **unverified) == ca_expires, 60, "the CA's expiry")
-    (n1.data / "tls/ca-key.pem").write_text("")  # a deleted one would come back
+    (n1.data / "tls/ca-key.pem").write_text("no key")  # a deleted or truncated one would come back
     eventually(lambda: hosts.metric(n1, "tls_certificate_renewal_failing", **unverified), 60, "a failure")
     assert hosts.metric(n1, "tls_certificate_expiry", **unverified) < time.time() + 60
     assert "cannot renew the certificate" in n1.log()
