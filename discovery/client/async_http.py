@@ -161,6 +161,7 @@ class AsyncClient:
         self.token = token
         self._token_file = client_tls.TokenFile(token_file, token) if token_file and isinstance(token, str) else None
         self._tls_context = tls_context
+        self._context: ssl.SSLContext | None = None  # that of the session
         self._session: aiohttp.ClientSession | None = None
         self._sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
         self.reachable = False
@@ -183,13 +184,18 @@ class AsyncClient:
         if self._socket_path:
             return aiohttp.UnixConnector(self._socket_path, limit=CONNECTIONS_MAX)
         create_socket = functools.partial(_create_socket, self._sockets)
-        return aiohttp.TCPConnector(limit=CONNECTIONS_MAX, ssl=self._tls_context(), socket_factory=create_socket)
+        self._context = self._tls_context()
+        return aiohttp.TCPConnector(limit=CONNECTIONS_MAX, ssl=self._context, socket_factory=create_socket)
 
     async def close(self) -> None:
         """Close all connections, so that the event loop can end."""
         if self._session is not None:
             await self._session.close()
             await _end_connections(self._sockets)
+        if self._token_file is not None:
+            self._token_file.end_thread()
+        if isinstance(self._context, client_tls.ReloadingContext):
+            self._context.end_thread()
 
     async def send(
         self,

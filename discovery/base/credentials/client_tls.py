@@ -70,6 +70,10 @@ class TokenFile:
                 self._disk.run(self._read)
         return self._token
 
+    def end_thread(self) -> None:
+        """Leave no thread behind. A later call starts another."""
+        self._disk.end()
+
     def _read(self) -> None:
         self._token = read_token(self._path, self._token)
 
@@ -210,6 +214,10 @@ class ReloadingContext(ssl.SSLContext):
         with contextlib.suppress(OSError):
             self._disk.run(self.refresh)
         return self._loaded[1]
+
+    def end_thread(self) -> None:
+        """Leave no thread behind. A later call of :meth:`promptly` starts another."""
+        self._disk.end()
 
     def recent(self) -> ssl.SSLContext:
         """Like :meth:`promptly`, but read the files at most once a second.

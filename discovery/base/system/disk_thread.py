@@ -65,6 +65,8 @@ class DiskThread:
         self._next: _Job | None = None
         self._last: _Job | None = None
         self._has_thread = False
+        self._thread: threading.Thread | None = None
+        self._is_ending = False
 
     def run(self, action: Callable[[], object], wait_s: float = WAIT_S) -> None:
         """Call ``action`` in the thread, and raise what it raises.
@@ -82,9 +84,19 @@ class DiskThread:
         if job.error is not None:
             raise job.error
 
+    def end(self) -> None:
+        """End the thread now, unless the disk hangs. A later job starts another."""
+        if self._pid != os.getpid() or self._thread is None:
+            return
+        with self._changed:
+            self._is_ending = True
+            self._changed.notify()
+        self._thread.join(WAIT_S)
+
     def _submit(self, action: Callable[[], object]) -> _Job:
         job = self._last = _Job(action)
         with self._changed:
+            self._is_ending = False
             self._has_thread = self._has_thread or start_thread(self._name, self._work)
             if self._has_thread:
                 self._next = job
@@ -94,12 +106,13 @@ class DiskThread:
         return job
 
     def _work(self) -> None:
+        self._thread = threading.current_thread()
         while job := self._take():
             job.run()
 
     def _take(self) -> _Job | None:
         with self._changed:
-            self._changed.wait_for(lambda: self._next, IDLE_S)
+            self._changed.wait_for(lambda: self._next or self._is_ending, IDLE_S)
             job, self._next = self._next, None
             self._has_thread = job is not None
             return job
